@@ -1,28 +1,47 @@
 """The assembly of the leader's background tasks."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from agent.acme.issuing import CertificateIssuing
 from agent.ca.duties import CertificateAuthority
 from agent.cluster.tokens import ServerTokens
 from agent.config import AgentConfig
 from agent.definitions import configured_entries
+from agent.gossip.driver import GossipDriver
+from agent.gossip.servers import ServerList
 from agent.leader.catalog import CatalogReconciler
 from agent.leader.duties import LeaderDuties
 from agent.leader.first_entries import write_first_entries
 from agent.leader.intention_default import IntentionDefaultKeeper
 from agent.leader.session_keeper import SessionKeeper
+from agent.leader.voters import VoterReconciler
+from agent.raft.driver import RaftDriver
+from agent.raft.leadership import Leadership
 from agent.rpc import RpcPool
+from agent.state.backends.server import ServerBackend
 from agent.state.backends.writes import LocalWrites
+from agent.state.watches import Watches
 from agent.system.runtime import Runtime
+from mesh.state.store import Store
 
-if TYPE_CHECKING:
-    from agent.cluster.server import ServerCluster
+
+class Server(Protocol):
+    """The public parts of a server that its leader's tasks use."""
+
+    node_id: str
+    store: Store
+    watches: Watches
+    raft: RaftDriver
+    leadership: Leadership
+    gossip: GossipDriver
+    servers: ServerList
+    voters: VoterReconciler
+    backend: ServerBackend
 
 
 def make_duties(
-    server: "ServerCluster",
+    server: Server,
     config: AgentConfig,
     runtime: Runtime,
     *,
