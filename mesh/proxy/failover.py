@@ -90,7 +90,8 @@ def next_candidates(levels: Sequence[Sequence[S]], tried: Sequence[object]) -> t
     failed = [[one for one in level if id(one) in known] for level in levels]
     places = [one.place for some in failed for one in some]
     names = {one.mesh_sni for some in failed for one in some}
-    best, found, at = (len(tried) + 1, 0, 0, 0), list[S](), 0
+    best, at = (len(tried) + 1, 0, 0, 0), 0
+    found: list[S] = []
     for number, level in enumerate(levels):
         rounds = len([one for one in failed[number] if not one.usable]) // ATTEMPTS_PER_LEVEL
         for one in level:

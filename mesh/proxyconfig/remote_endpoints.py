@@ -24,6 +24,9 @@ from mesh.proxyconfig.server_names import instance_server_name, service_server_n
 from mesh.traffic.chain import Instances
 
 GATEWAYS_PER_INSTANCE = 2  # one may fail; more would multiply the endpoints and their connections
+# Workers reject a target with too many endpoints or an invalid weight, which would also freeze its local endpoints.
+INSTANCES_MAX = 4096  # of one service in one cluster
+WEIGHT_MAX = 65535
 
 
 @dataclass(frozen=True)
@@ -81,8 +84,11 @@ class RemoteGroup:
         self, rows: Sequence[ServiceHealth], priority: int, upstream: str, warnings: list[str]
     ) -> list[EndpointConfig]:
         """Return the endpoints of these instances, and warn about anything that may fail the upstream's calls."""
-        by_instance = [tuple(self._of_instance(row, priority)) for row in rows if not is_unmeshed(row.service)]
         where = f"upstream {upstream}: {self._group.service} in {self._group.elsewhere}"
+        if len(rows) > INSTANCES_MAX:
+            warnings.append(f"{where} has more than {INSTANCES_MAX} instances; the others are not used")
+            rows = sorted(rows, key=lambda row: row.status == "critical")[:INSTANCES_MAX]
+        by_instance = [tuple(self._of_instance(row, priority)) for row in rows if not is_unmeshed(row.service)]
         if self.problem:
             warnings.append(f"{where} {self.problem}")
         elif not rows and priority == 0:
@@ -101,12 +107,14 @@ class RemoteGroup:
         if cluster is None or (row.service.kind == TERMINATING_KIND and group.filter):
             return  # a terminating gateway would need the subset's name
         own = endpoint_of(row, "", priority, only_passing=group.only_passing)
-        own = replace(own, id=remote_label(own.id, group.origin), spiffe_id=self.spiffe_id)
+        own = replace(
+            own, id=remote_label(own.id, group.origin), spiffe_id=self.spiffe_id, weight=min(own.weight, WEIGHT_MAX)
+        )
         if not group.is_peer:
             own = replace(own, locality=own.locality or group.elsewhere)
         if self.gateways is None:
             address = ip_address(row.service.address or row.node.address)  # imported rows have WAN addresses
-            if address is not None and 1 <= own.port <= 65535:
+            if address is not None and is_server_name(address) and 1 <= own.port <= 65535:
                 name = service_server_name(group.service, cluster.datacenter, cluster.trust_domain)
                 yield replace(own, address=address, server_name=name)
             return
@@ -132,8 +140,7 @@ def _unknown(origin: Origin, remotes: Remotes) -> str:
 
 def _dialable(gateways: Sequence[GatewayAddress]) -> tuple[GatewayAddress, ...]:
     """Return the healthy gateways that have a valid address, or the unhealthy ones if there are no others."""
-    valid = [one for one in gateways if 1 <= one.port <= 65535]
-    valid = [one for one in valid if ip_address(one.address) or is_server_name(one.address)]
+    valid = [one for one in gateways if 1 <= one.port <= 65535 and is_server_name(one.address)]
     return tuple([one for one in valid if one.healthy] or valid)
 
 

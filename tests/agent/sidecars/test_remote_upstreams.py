@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from agent.rpc.failures import unknown_to_server
 from agent.sidecars.remote_reads import IMPORT_WAIT_S, POLL_S, REMOTE_QUERIES
-from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServicePort, Upstream
-from mesh.model.check import ServiceHealth
+from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
+from mesh.model.check import Check, ServiceHealth
 from mesh.model.command import (
     ConfigEntrySet,
     ImportsApply,
@@ -104,6 +104,20 @@ async def test_remote_instances_do_not_change_the_ports_of_local_ones(autojump_c
     async with caller(backend, API) as agent:
         await settle()
     assert agent.served().outbound[0].protocol == "tcp"
+
+
+async def test_a_peers_rows_cannot_make_a_target_invalid(autojump_clock, backend, monkeypatch):
+    monkeypatch.setattr("mesh.proxyconfig.remote_endpoints.INSTANCES_MAX", 3)
+    await register_api(backend)
+    failing = replace(row("10.9.0.0"), checks=(Check("", "c", "c", "critical"),))
+    strange = (row("10.9.0.1", weights=Weights(2**40)), row("10.9.0.2", port=70000), row("no address"))
+    await imports(backend, EAST, failing, *strange)
+    await write(backend, "service-resolver", "api", Failover={"*": {"Targets": [{"Peer": "east"}]}})
+    async with caller(backend, API) as agent:
+        await settle()
+        assert places(agent) == [(0, "10.0.0.1"), (1, "10.9.0.1")]
+        assert "more than 3 instances" in problems(agent)
+        assert "2 instances that are skipped" in problems(agent)
 
 
 @pytest.mark.parametrize("first", range(7))

@@ -4,6 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.definitions import service_definition
+from mesh.kubernetes.pod_settings.values import upstream
 from mesh.kubernetes.registration import instances_of
 from mesh.kubernetes.roster import EARLY_S, Roster, SavedRoster
 from mesh.kubernetes.settings import DeclaredUpstream
@@ -137,3 +138,10 @@ def test_a_restored_roster_has_the_same_instances():
     before.start(Enrollment(POD, "secret"), ADDRESS, now=0)
     after.restore(msgspec.json.decode(msgspec.json.encode(before.saved()), type=SavedRoster), now=0)
     assert after.instances() == before.instances() != {}
+
+
+def test_upstreams_may_name_a_peer_or_a_prepared_query():
+    declared = tuple(upstream(text, "shop", {}) for text in ("api.svc.east.peer:9191", "prepared_query:near:9292"))
+    peered, query = sidecars(replace(POD, upstreams=declared))[0].proxy.upstreams
+    assert (peered.destination_name, peered.destination_peer, peered.local_bind_port) == ("api_shop", "east", 9191)
+    assert (query.destination_name, query.is_to_service, query.local_bind_port) == ("near", False, 9292)
