@@ -25,7 +25,7 @@ _PARAMETERS: Mapping[str, tuple[Schema, str]] = {
     "destination": (_TEXT, "The destination service, or `*`"),
     "direction": (_TEXT, "`inbound` or `outbound`; defaults to both"),
     "drain": (_FLAG, "With `enable=true`: wait up to 10 s for callers to move to other instances"),
-    "brief": (_FLAG, "Omit the overrides and the hidden restrictions"),
+    "brief": (_FLAG, "Report only the primary and whether replication is on, which needs no permission"),
     "dry-run": (_FLAG, "Report the changes without applying them"),
     "enable": (_TEXT, "`true` enables maintenance mode, `false` disables it"),
     "enforce": (_FLAG, "Simulate ending audit mode for the proposed services, or for all if none is proposed"),

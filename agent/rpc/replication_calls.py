@@ -29,7 +29,7 @@ class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
     succeeded_at_s: float = 0.0
     problem: str = ""
     entries: int = 0
-    intention_default: IntentionAction = "allow"
+    intention_default: IntentionAction | None = None
     primary_intention_default: IntentionAction | None = None
     overrides: tuple[Override, ...] = ()
     hidden: tuple[HiddenRestriction, ...] = ()
@@ -40,6 +40,6 @@ ReplicationAction = Literal["brief", "status", "preview", "enable", "disable"]
 
 
 class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, tag="replication"):
-    """An operator's request. `brief` omits the overrides, and `preview` reports the state that `enable` would cause."""
+    """An operator's request. `brief` reports only the primary and the mode, and `preview` what `enable` would do."""
 
     action: ReplicationAction

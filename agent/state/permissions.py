@@ -110,6 +110,8 @@ def _diagnostics(_: Store, rights: Rights, __: object) -> None:
 
 
 def _replication(_: Store, rights: Rights, call: ReplicationCall) -> None:
+    if call.action == "brief":
+        return  # less than the status of ACL replication, which is public too
     is_change = call.action in ("enable", "disable")
     rights.require("operator", "write" if is_change or call.action == "preview" else "read")
     if is_change:  # it decides who writes every config entry and intention

@@ -170,6 +170,7 @@ def test_only_an_operator_who_may_write_every_entry_controls_replication(servers
     wait_until(lambda: ask(secondary, "GET", STATUS, token=token)[0] == 200)
     assert ask(secondary, "GET", STATUS, token="")[0] == 403
     assert ask(secondary, "PUT", STATUS, {"Enabled": False}, token)[0] == 403
+    assert json.loads(ask(secondary, "GET", f"{STATUS}?brief", token="")[1])["Entries"] == 0
     assert ask(secondary, "PUT", STATUS, {})[0] == 400
     assert read(primary, f"{STATUS}?dc=dc2")["Enabled"]
     names = [one["Name"] for one in read(secondary, "/v1/agent/metrics")["Gauges"]]

@@ -147,6 +147,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/snapshot"): b"no archive",
     **{(method, "/v1/operator/keyring"): {"Key": "pUqJrVyVRj5jsiYEkM/tFQ=="} for method in ("POST", "PUT", "DELETE")},
     ("PUT", "/v1/operator/autopilot/configuration"): {},
+    ("PUT", "/v1/operator/replication"): {"Enabled": False},
     ("PUT", "/v1/operator/tls"): {"Required": True},
     ("PUT", "/v1/operator/join-tokens"): {"Role": "client"},
     ("PUT", "/v1/acl/mode"): {"Mode": "deny"},

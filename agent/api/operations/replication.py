@@ -111,7 +111,7 @@ def _shape(report: ReplicationReport) -> EntryReplication:
         "LastSuccess": rfc3339(report.succeeded_at_s),
         "LastErrorMessage": report.problem,
         "Entries": report.entries,
-        "DefaultIntentionPolicy": report.intention_default,
+        "DefaultIntentionPolicy": report.intention_default or "",
         "PrimaryDefaultIntentionPolicy": report.primary_intention_default or "",
         "Overrides": [
             {"Kind": one.kind, "Name": one.name, "Source": one.source, "Identical": one.is_identical}

@@ -6,7 +6,7 @@ from agent.cli.common.client import Api
 
 
 def note_local_write(api: Api) -> None:
-    """Print a note if the datacenter replicates from a primary. Print nothing if the token may not read that."""
+    """Print a note if the datacenter replicates from a primary."""
     found = api.aside("/v1/operator/replication", {"brief": ""})
     if isinstance(found, dict) and found.get("Enabled") and (primary := found.get("PrimaryDatacenter")):
         text = f"this applies only in {found.get('Datacenter')}; write with -datacenter={primary} for all datacenters"

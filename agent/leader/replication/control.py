@@ -48,22 +48,24 @@ class ReplicationControl:
     async def answer(self, call: ReplicationCall) -> ReplicationReport:
         """Perform the action, and return the status without the entries that the caller may not read."""
         await self._verify()
-        follower = self._follower
+        follower, state = self._follower, self._store.replicas.state
+        if call.action == "brief":
+            return ReplicationReport(datacenter=self._datacenter, primary=follower.primary, mode=state.mode)
         if call.action in ("preview", "enable") and not follower.primary:
             raise Refused(
                 f"datacenter {self._datacenter} is not a secondary: run this in one whose `primary_datacenter` names "
                 "another datacenter"
             )
         if call.action == "enable":
-            await follower.commit(ReplicationSet("initial" if self._store.replicas.state.mode == "initial" else "on"))
+            await follower.commit(ReplicationSet("initial" if state.mode == "initial" else "on"))
             with trio.move_on_after(FIRST_BATCH_S):
                 await follower.attempted()
-        elif call.action == "disable":
+        elif call.action == "disable" and (follower.primary or state.is_enabled):
             await follower.commit(ReplicationSet("off"))
         report = self._status()
         if call.action == "preview":
             report = await self._preview(report)
-        elif call.action != "brief" and self._store.replicas.rows:
+        elif self._store.replicas.rows:
             report = await _in_thread(partial(_with_overrides, report, overrides.entries_copy(self._store)))
         return _visible(report, await self._rights(call))
 
