@@ -326,6 +326,7 @@ class Agent:
             node=own_node(self._config, self._node_id),
             cluster_size=lambda: len(cluster.gossip.members()),
             time=cluster.time,
+            servers=cluster.servers,
             file_token=lambda: cluster.tokens.config_file_service_registration or cluster.tokens.default,
             acls_enforced=lambda: cluster.acl.mode == "deny",
         )

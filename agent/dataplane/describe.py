@@ -27,6 +27,7 @@ from mesh.proxy.description import (
 )
 from mesh.proxy.resources import ChainListener, ServedListener
 from mesh.proxy.sidecar_config import FilterChain, InboundListener, OutboundListener, SidecarConfig, TargetConfig
+from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 
 
@@ -95,7 +96,16 @@ def _port_name(item: ServedListener) -> str:
 
 def _tcp_routes(item: ServedListener) -> tuple[TcpRule, ...]:
     listener = item.listener
+    if isinstance(listener, ChainListener) and listener.chain.sni_routing is not None:
+        return tuple([_as_rule(target) for target in listener.chain.targets])
     return () if isinstance(listener, InboundListener) else listener.tcp_routes
+
+
+def _as_rule(target: TargetConfig) -> TcpRule:
+    """Return a mesh gateway's target as a TLS rule. One pattern stands for the names of all its instances."""
+    instance = target.endpoints[0].server_name if target.endpoints else ""
+    names = target.server_names + ((f"i-*.{instance.partition('.')[2]}",) if instance else ())
+    return TcpRule((WeightedTarget(target.name),), "local clients" if target.local_only else "", server_names=names)
 
 
 def _default_target(item: ServedListener) -> str:
@@ -146,7 +156,7 @@ def _with_chain(described: ListenerDescription, chain: FilterChain) -> ListenerD
         tls, mtls = "mesh", "strict"
     elif chain.tls is not None:
         tls, mtls = "terminate", chain.tls.options.client_auth
-    elif chain.server_names or any(rule.server_names for rule in chain.tcp_routes):
+    elif chain.server_names or chain.sni_routing is not None or any(rule.server_names for rule in chain.tcp_routes):
         tls = "passthrough"
     return replace(
         described, chain=chain.name, server_names=chain.server_names, tls=tls, mtls=mtls,

@@ -9,6 +9,7 @@ import trio
 
 from agent.gateways.health import GatewayCheck, Report
 from agent.gateways.instance import GatewayInstance
+from agent.gateways.mesh_gateway import MeshGatewaySource
 from agent.gateways.source import EdgeSource, GatewayHost, Registration, Source
 from agent.gateways.terminating import TerminatingSource
 from agent.sidecars import Problem
@@ -19,14 +20,13 @@ from agent.state.backend import Backend
 from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
-from mesh.model.catalog import EDGE_KINDS, TERMINATING_KIND, Service
+from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.names import fold
 from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.gateway_settings import is_managed
 
 _LOG = logging.getLogger("mesh.gateways")
 
-_KINDS = (*EDGE_KINDS, TERMINATING_KIND)
 GATEWAYS_MAX = 32  # on one host; each has its own processes
 
 
@@ -57,6 +57,7 @@ class GatewayManager:
         self._dismissed: set[str] = set()  # groups of an earlier agent that are being stopped
         self._are_acls_enforced = False
         self._stale = trio.Event()
+        host.servers.subscribe(self._servers_changed)
 
     def problems(self) -> tuple[Problem, ...]:
         """Return the current problems of all gateways."""
@@ -103,6 +104,9 @@ class GatewayManager:
         self._changed(*self._instances)
         self._stale.set()  # `proxy-defaults` decide whether a gateway is managed
 
+    def _servers_changed(self) -> None:
+        self._changed(*(group for group, one in self._registered.items() if one.service.kind == MESH_GATEWAY_KIND))
+
     def _leaf_changed(self, service: str) -> None:
         for group, (gateway, _declaration) in self._registered.items():
             if gateway.service == service or gateway.kind == TERMINATING_KIND:
@@ -138,10 +142,10 @@ class GatewayManager:
         changed = self._registrations.look()
         self._cluster.locate(changed)
         for former, _ in changed:
-            if former is not None and former.kind in _KINDS:
+            if former is not None and former.kind in GATEWAY_KINDS:
                 del self._registered[group_of(former)]
         for _, service in changed:
-            if service is not None and service.kind in _KINDS:
+            if service is not None and service.kind in GATEWAY_KINDS:
                 declaration = self._registrations.declarations.get(service.service_id)
                 self._registered[group_of(service)] = Registration(service, declaration)
         are_enforced = self._host.acls_enforced()
@@ -161,14 +165,16 @@ class GatewayManager:
             return
         self._unstarted.pop(group, None)
         supervisor.tell_unknown_keys(host.key_sets.hurry)
-        is_edge = registration.service.kind in EDGE_KINDS
-        source: Source = (
-            EdgeSource(group, host, self._cluster, self._compiler)
-            if is_edge
-            else TerminatingSource(group, host, self._cluster)
-        )
+        source = self._source_for(group, registration.service)
         self._instances[group] = GatewayInstance(registration, source, supervisor, host, is_stored=is_stored)
         nursery.start_soon(self._run_instance, group, supervisor)
+
+    def _source_for(self, group: str, service: Service) -> Source:
+        if service.kind == MESH_GATEWAY_KIND:
+            return MeshGatewaySource(group, self._host, self._cluster)
+        if service.kind == TERMINATING_KIND:
+            return TerminatingSource(group, self._host, self._cluster)
+        return EdgeSource(group, self._host, self._cluster, self._compiler)
 
     async def _run_instance(self, group: str, supervisor: WorkerSupervisor) -> None:
         instance = self._instances[group]

@@ -13,6 +13,7 @@ from agent.ca.declarations import Declaration, LeafKey
 from agent.ca.leaves import LeafManager
 from agent.credentials.store import Credentials
 from agent.gateways.backends import Backends, scope_queries
+from agent.gossip.servers import ServerList
 from agent.jwks.key_sets import KeySets
 from agent.services.local_state import LocalState
 from agent.sidecars.certificates import SidecarCertificates
@@ -73,6 +74,7 @@ class GatewayHost:
     tracing: Tracing
     rng: random.Random
     acls_enforced: Callable[[], bool]
+    servers: ServerList
     rendering: trio.Lock = field(default_factory=trio.Lock)  # the gateways share a compiler, which threads use
 
 

@@ -24,6 +24,7 @@ from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway import as_proxy
+from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.terminating import (
@@ -35,7 +36,6 @@ from mesh.proxyconfig.terminating import (
     has_wildcard,
     links_of,
     render_link,
-    terminating_listeners,
 )
 from mesh.traffic.credentials import Credential
 
@@ -93,7 +93,7 @@ class TerminatingSource:
         ready = [one for one in results if one is not None]
         self._follow_keys(tuple(dict.fromkeys(source for one in ready for source in one.key_sources)))
         warnings += (text for one in ready for text in one.warnings)
-        listeners = terminating_listeners(own, (chain for one in ready for chain in one.chains), warnings)
+        listeners = registered_port_listeners(own, (chain for one in ready for chain in one.chains), warnings)
         proxy = replace(without_listeners(own, served.get(service.service_id), warnings), gateway=listeners)
         warnings += filter(None, map(host.key_sets.problem, self._key_sources))
         warnings += host.credentials.problems(service.service_id)
@@ -158,19 +158,8 @@ class TerminatingSource:
         instances = self._cluster.value(ListServiceHealth(link.service), ())
         intentions = self._cluster.value(intentions_of(link.service), ())
         keys = tuple(map(own.keys, former.result.key_sources)) if former is not None else ()
-        inputs = (
-            link,
-            leaf,
-            instances,
-            intentions,
-            loaded,
-            keys,
-            own.config,
-            own.service,
-            own.host,
-            own.roots,
-            own.remotes,
-        )
+        shared = own.config, own.service, own.host, own.roots, own.remotes
+        inputs = (link, leaf, instances, intentions, loaded, keys, *shared)
         if former is None or former.inputs != inputs:
             facts = with_fields(
                 own,
@@ -180,7 +169,11 @@ class TerminatingSource:
             )
             result = render_link(
                 LinkFacts(
-                    link, facts, instances, lambda one: loaded.get(one) or Credential(problem=f"{one} is loading")
+                    link,
+                    facts,
+                    instances,
+                    lambda one: loaded.get(one) or Credential(problem=f"{one} is loading"),
+                    (fold(self._host.state.node_name), fold(own.service.service_id)),
                 )
             )
             former = self._rendered[user] = _Rendered(inputs, result)

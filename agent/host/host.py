@@ -19,7 +19,7 @@ from agent.credentials.resolver import Surroundings
 from agent.credentials.store import Credentials
 from agent.definitions import configured_checks, configured_services
 from agent.gateways import GatewayHost, GatewayManager
-from agent.gossip.servers import parse_server
+from agent.gossip.servers import ServerList, parse_server
 from agent.jwks.key_sets import KeySets
 from agent.net.addresses import LOOPBACK, has_ipv6
 from agent.netns.client import BrokerClient
@@ -105,6 +105,7 @@ class Host:
         node: Node,
         cluster_size: Callable[[], int],
         time: ClusterTime,
+        servers: ServerList,
         file_token: Callable[[], str] = str,
         acls_enforced: Callable[[], bool] = bool,
     ) -> None:
@@ -170,7 +171,7 @@ class Host:
             credentials=self.credentials,
             scoped=not config.server,  # only a subscription stream delivers changes to several scopes together
         )
-        self.gateways = self._make_gateways(backend, acls_enforced)
+        self.gateways = self._make_gateways(backend, acls_enforced, servers)
         self._failed_hosts = FailedHosts(lambda: self.workers.workers)
         self.traffic = TrafficMemory(self.workers)
         self._signals = SignalReader(
@@ -193,7 +194,9 @@ class Host:
             cluster_size=cluster_size,
         )
 
-    def _make_gateways(self, backend: Datacenter, acls_enforced: Callable[[], bool]) -> GatewayManager:
+    def _make_gateways(
+        self, backend: Datacenter, acls_enforced: Callable[[], bool], servers: ServerList
+    ) -> GatewayManager:
         shared = GatewayHost(
             state=self.state,
             leaves=self.leaves,
@@ -205,6 +208,7 @@ class Host:
             tracing=self._tracing,
             rng=self._runtime.random_source("gateways"),
             acls_enforced=acls_enforced,
+            servers=servers,
         )
         return GatewayManager(shared, backend, scoped=not self._config.server)
 

@@ -35,6 +35,7 @@ class StoredService(msgspec.Struct, frozen=True):
     sidecar_of: str = ""  # for a sidecar, the ID of its parent service
     token: str = ""  # secret of the registering token
     grant: Grant | None = None  # None: stored by a release before 0.3
+    runs_mesh_gateways: bool = False  # False: stored by a release that ran none
 
     def __repr__(self) -> str:
         return f"StoredService({self.service!r})"

@@ -337,7 +337,7 @@ class LocalState:
             for check_key, check in rows.items():
                 self._refuse_foreign(check_key, part.service)
                 checks[check_key] = self._check_entry(check, part.service, source, with_service=True)
-            stored = StoredService(part.service, (*kept, *part.checks), sidecar_of, token)
+            stored = StoredService(part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True)
             services[key] = ServiceEntry(stored, source)
         if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
             raise LimitExceeded(f"this agent has reached its limit of {SERVICES_MAX} services; deregister some first")

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from agent.definitions.check import RENAMED_PREFIX, is_reserved_id
 from agent.services.local_files import FileChange, LocalFiles, StoredCheck, StoredService
+from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
 from mesh.model.ports import with_parent_ports
 from mesh.names import fold
@@ -16,6 +17,7 @@ _LOG = logging.getLogger("mesh.local_state")
 def migrate(files: LocalFiles, services: list[StoredService], checks: list[StoredCheck]) -> list[FileChange]:
     """Update the stored `services` and `checks` in place, and return the file changes that must be stored."""
     _inherit_ports(services)
+    _leave_mesh_gateways_unmanaged(services)
     return rename_reserved(files, services, checks)
 
 
@@ -26,6 +28,15 @@ def _inherit_ports(services: list[StoredService]) -> None:
         parent, proxy = parents.get(fold(stored.sidecar_of)), stored.service.proxy
         if parent is not None and proxy is not None:
             services[index] = replace(stored, service=replace(stored.service, proxy=with_parent_ports(proxy, parent)))
+
+
+def _leave_mesh_gateways_unmanaged(services: list[StoredService]) -> None:
+    """Set `managed_gateway = false` on the mesh gateways of earlier releases, so that an upgrade opens no WAN port."""
+    for index, stored in enumerate(services):
+        service, proxy = stored.service, stored.service.proxy or Proxy()
+        if service.kind == MESH_GATEWAY_KIND and not stored.runs_mesh_gateways:
+            proxy = replace(proxy, config={"managed_gateway": False, **proxy.config})
+            services[index] = replace(stored, service=replace(service, proxy=proxy))
 
 
 def rename_reserved(files: LocalFiles, services: list[StoredService], checks: list[StoredCheck]) -> list[FileChange]:

@@ -110,6 +110,7 @@ class SimulatedAgent:
             node=self._node,
             cluster_size=lambda: len(gossip.members()),
             time=cluster.time,
+            servers=cluster.servers,
             file_token=lambda: cluster.tokens.config_file_service_registration,
             acls_enforced=lambda: cluster.acl.mode == "deny",
         )

@@ -22,7 +22,8 @@ class ChainIndex:
             for name in server_names_of(chain):
                 self._by_name.setdefault(name.lower(), chain)
         default = self._by_name.get(ANY_HOST)
-        plain = default if default is not None and default.tls is None and not default.mesh_tls else None
+        reads_tls = default is None or default.tls is not None or default.mesh_tls or default.sni_routing is not None
+        plain = None if reads_tls else default
         self.needs_client_hello = any(chain is not plain or needs_server_name(chain.tcp_routes) for chain in chains)
         self.needs_tls = self.needs_client_hello and plain is None
         self.server_first = plain is not None and any(not rule.server_names for rule in plain.tcp_routes)

@@ -14,6 +14,7 @@ MESH_GATEWAY_KIND: Final = "mesh-gateway"
 TERMINATING_KIND: Final = "terminating-gateway"
 # The gateways that accept traffic from outside the mesh.
 EDGE_KINDS: Final[tuple[ServiceKind, ...]] = ("api-gateway", "ingress-gateway")
+GATEWAY_KINDS: Final[tuple[ServiceKind, ...]] = (*EDGE_KINDS, TERMINATING_KIND, MESH_GATEWAY_KIND)
 
 
 VIRTUAL_NETWORK = "240.0.0.0/4"  # Consul's range for virtual IPs: reserved and not routed

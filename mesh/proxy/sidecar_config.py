@@ -156,6 +156,8 @@ class TargetConfig(msgspec.Struct, frozen=True):
     tls: OriginatedTls | None = None
     dynamic: DynamicHosts | None = None
     spans_clusters: bool = False  # some endpoints are remote, so failed connections fail over (mesh/proxy/failover.py)
+    server_names: tuple[str, ...] = ()  # see `SniRouting`
+    local_only: bool = False  # see `SniRouting`
 
 
 MtlsMode = Literal["strict", "permissive"]
@@ -282,6 +284,17 @@ class ChainIdentity(msgspec.Struct, frozen=True):
     leaf: Credential
 
 
+class SniRouting(msgspec.Struct, frozen=True):
+    """The routing of a mesh gateway, in which each target of the chain names its own connections.
+
+    A connection goes to the endpoint whose `server_name` is its SNI, healthy or not, or to the target that has the SNI
+    or a `*.suffix` of it among its `server_names`. A `local_only` target serves only the clients that are listed here.
+    """
+
+    local_addresses: tuple[str, ...] = ()  # in their canonical spelling
+    local_networks: tuple[str, ...] = ()
+
+
 class FilterChain(msgspec.Struct, frozen=True):
     """The handling of some of the connections to a gateway's port. `name` is unique within the listener.
 
@@ -309,6 +322,7 @@ class FilterChain(msgspec.Struct, frozen=True):
     head_bytes_max: int = 0  # of a request's headers; 0: the proxy's
     identity: ChainIdentity | None = None
     audit: bool = False
+    sni_routing: SniRouting | None = None  # replaces `tcp_routes`
 
 
 class GatewayListener(msgspec.Struct, frozen=True):

@@ -40,7 +40,7 @@ def gateway_settings(config: Mapping[str, object], address: str | None, warnings
     given = LenientTable(config)
     connections = bounded_number(config, "max_connections_per_client", INTEGER_MAX, warnings)
     rate = bounded_number(config, "max_requests_per_second_per_client", INTEGER_MAX, warnings)
-    trusted = _networks(config.get("trusted_proxies"), warnings)
+    trusted = networks_in(config, "trusted_proxies", warnings)
     if given.flag("proxy_protocol") and not trusted:
         warnings.append("proxy_protocol has no effect without trusted_proxies: list the load balancers' networks there")
     edge = EdgePolicy(
@@ -76,14 +76,16 @@ def _addresses(given: LenientTable, default: str | None, warnings: list[str]) ->
     return tuple(dict.fromkeys(filter(None, found)))
 
 
-def _networks(given: object, warnings: list[str]) -> tuple[str, ...]:
+def networks_in(config: Mapping[str, object], key: str, warnings: list[str]) -> tuple[str, ...]:
+    """Return the valid networks of a key, which has one or a list of them."""
+    given = config.get(key)
     items = given if isinstance(given, list | tuple) else () if given is None else (given,)
     networks = []
     for item in items:
         try:
             networks.append(str(ipaddress.ip_network(str(item).strip() if isinstance(item, str) else "", strict=False)))
         except ValueError:
-            warnings.append(f"trusted_proxies: {item!r} is not an address or a network such as 10.0.0.0/8")
+            warnings.append(f"{key}: {item!r} is not an address or a network such as 10.0.0.0/8")
     return tuple(networks)
 
 

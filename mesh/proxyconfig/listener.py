@@ -25,6 +25,7 @@ from mesh.proxy.sidecar_config import (
     OutboundListener,
     SidecarConfig,
     SidecarProtocol,
+    SniRouting,
     TargetConfig,
     TerminatedTls,
 )
@@ -81,6 +82,7 @@ class RouterConfig(msgspec.Struct, frozen=True):
     locality: str = ""
     to_application: bool = False  # the target is the local application, not another proxy
     tcp_routes: tuple[TcpRule, ...] = ()  # those that apply to the caller; without any, `target` gets all connections
+    sni_routing: SniRouting | None = None  # replaces `tcp_routes`
 
 
 class EdgeConfig(msgspec.Struct, frozen=True):
@@ -252,6 +254,7 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
             source_metadata=sidecar.service_metadata,
             locality=sidecar.locality,
             tcp_routes=rules_for_caller(chain.tcp_routes, sidecar.service_metadata) or _NO_TCP_ROUTES,
+            sni_routing=chain.sni_routing,
         ),
         http=HttpConfig(
             chain.head_bytes_max or sidecar.head_bytes_max,

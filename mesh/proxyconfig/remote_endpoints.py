@@ -60,10 +60,10 @@ class RemoteGroup:
         if self.cluster is None:
             self.problem = _unknown(group.origin, remotes)
             return
-        theirs = _dialable(self.cluster.gateways)
+        theirs = dialable(self.cluster.gateways)
         if self.mode == "none" and group.is_peer and theirs:
             self.mode = "remote"  # a peer that has gateways does not send the addresses of its instances
-        self.gateways = {"remote": theirs, "local": _dialable(remotes.gateways)}.get(self.mode)
+        self.gateways = {"remote": theirs, "local": dialable(remotes.gateways)}.get(self.mode)
         self.problem = f"uses its last known instances: {self.cluster.problem}" if self.cluster.problem else ""
         fix = f"which the MeshGateway mode {self.mode} needs; start one with `mesh gateway`"
         if self.gateways is not None and not any(one.healthy for one in theirs):
@@ -138,7 +138,7 @@ def _unknown(origin: Origin, remotes: Remotes) -> str:
     return f"is unreachable: the {origin} is unknown; compare its name with `{command}`"
 
 
-def _dialable(gateways: Sequence[GatewayAddress]) -> tuple[GatewayAddress, ...]:
+def dialable(gateways: Sequence[GatewayAddress]) -> tuple[GatewayAddress, ...]:
     """Return the healthy gateways that have a valid address, or the unhealthy ones if there are no others."""
     valid = [one for one in gateways if 1 <= one.port <= 65535 and is_server_name(one.address)]
     return tuple([one for one in valid if one.healthy] or valid)

@@ -19,6 +19,7 @@ from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.intention import WILDCARD
 from mesh.model.linked_services import destination_of, linked_services
+from mesh.model.remotes import InstanceKey
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold, service_spiffe_id
 from mesh.proxy.external_match import is_ip_address
@@ -28,7 +29,6 @@ from mesh.proxy.sidecar_config import (
     ChainIdentity,
     EndpointConfig,
     FilterChain,
-    GatewayListener,
     InboundListener,
     LimitsConfig,
     OriginatedTls,
@@ -36,10 +36,9 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
 from mesh.proxyconfig.facts import SidecarFacts
-from mesh.proxyconfig.gateway_settings import gateway_settings
-from mesh.proxyconfig.inbound import inbound_listener, path_policy, public_address, token_issuers, with_tokens
+from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_tokens
 from mesh.proxyconfig.proxy_defaults import with_defaults
-from mesh.proxyconfig.server_names import destination_server_name, service_server_name
+from mesh.proxyconfig.server_names import destination_server_name, instance_server_name, service_server_name
 from mesh.resources.names import labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.fields import LenientTable
@@ -99,13 +98,14 @@ def _link(service: str, values: Mapping[str, object]) -> Link:
 class LinkFacts:
     """The inputs of one linked service. `proxy` has the gateway's registration, and the service's leaf and intentions.
 
-    `instances` are the service's own, not its sidecars.
+    `instances` are the service's own, not its sidecars. `gateway` is the key of this instance of the gateway.
     """
 
     link: Link
     proxy: SidecarFacts
     instances: Sequence[ServiceHealth]
     credentials: Callable[[CredentialRef], Credential]
+    gateway: InstanceKey | None = None
 
 
 class RenderedLink(NamedTuple):
@@ -153,29 +153,6 @@ def render_link(facts: LinkFacts) -> RenderedLink:
         tuple(f"linked service {name}: {text}" for text in dict.fromkeys(warnings)),
         tuple(dict.fromkeys(renderer.key_sources)),
     )
-
-
-def terminating_listeners(
-    gateway: SidecarFacts, chains: Iterable[FilterChain], warnings: list[str]
-) -> tuple[GatewayListener, ...]:
-    """Return the listeners on the gateway's registered port."""
-    proxy = gateway.service.proxy
-    assert proxy is not None
-    # All callers of a host share its address, so the limit for clients at the edge does not apply by default.
-    settings = gateway_settings(
-        {"max_connections_per_client": 0, **proxy.config}, public_address(gateway, proxy), warnings
-    )
-    given, port = LenientTable(proxy.config), gateway.service.port
-    listener = GatewayListener(
-        "",
-        given.count("bind_port") or settings.port_map.get(port, port),
-        port,
-        tuple({chain.name: chain for chain in chains}.values()),
-        settings.edge,
-        path_policy(gateway.config.entries, warnings),
-    )
-    listener = replace(listener, connections_max=given.count("max_inbound_connections") or listener.connections_max)
-    return tuple(replace(listener, bind_address=address) for address in settings.addresses)
 
 
 class _Chains:
@@ -262,7 +239,7 @@ class _Chains:
         return FilterChain(
             name,
             inbound.protocol,
-            (server_name.lower(),),
+            tuple(one.lower() for one in (server_name, *self._instance_names(name))),
             mesh_tls=True,
             identity=self._identity,
             routes=RouteTable((host,), name) if is_http else RouteTable(),
@@ -276,6 +253,11 @@ class _Chains:
             audit=inbound.audit,
             tokens=inbound.tokens,
         )
+
+    def _instance_names(self, chain: str) -> tuple[str, ...]:
+        """Return the name under which callers reach a service's own chain through a mesh gateway."""
+        gateway, service = self._facts.gateway, self._facts.link.service
+        return (instance_server_name(gateway, service, *self._zone),) if gateway and chain == service else ()
 
     def _target(self, name: str, endpoints: Sequence[EndpointConfig], inbound: InboundListener) -> TargetConfig:
         link, credential = self._facts.link, self._facts.credentials

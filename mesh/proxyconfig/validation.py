@@ -278,11 +278,18 @@ def check_gateway_listener(listener: GatewayListener) -> None:
             ("connections_per_client_max", listener.edge.connections_per_client_max, 0, COUNT_MAX),
         ),
     )
-    for network in listener.edge.trusted_proxies:
+    _check_networks(f"{where}: the trusted proxy", listener.edge.trusted_proxies)
+    for chain in listener.chains:
+        if chain.sni_routing is not None:
+            _check_networks(f"{where}: the local network", chain.sni_routing.local_networks)
+
+
+def _check_networks(what: str, networks: Iterable[str]) -> None:
+    for network in networks:
         try:
             ip_network(network, strict=False)
         except ValueError:
-            raise ConfigError(f"{where}: the trusted proxy {network!r} is not an address or a network") from None
+            raise ConfigError(f"{what} {network!r} is not an address or a network") from None
 
 
 def _check_sidecar(sidecar: SidecarConfig, passed: SidecarConfig | None) -> None:

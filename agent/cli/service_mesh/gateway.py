@@ -10,14 +10,16 @@ import click
 from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, Pair, namespaced_api_flags
 from agent.cli.common.output import printable
+from agent.net.addresses import split_address
 from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import CHALLENGES, CHECK_NAME, LISTENING, NO_LISTENERS, STARTING
-from mesh.model.catalog import EDGE_KINDS, TERMINATING_KIND
+from mesh.model.catalog import EDGE_KINDS, GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND
+from mesh.proxy.server_names import is_server_name
 
 WAIT_S = 30.0
 _POLL_S = 0.05
 _API_GATEWAY, _INGRESS_GATEWAY = "api-gateway", "ingress-gateway"
-_TERMINATING_PORT = 8443  # Consul's default
+_MESH_PORT = 8443  # Consul's default
 _PORT = click.IntRange(1, 65535)
 
 
@@ -50,7 +52,7 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
 @click.argument("name", default="gateway")
 @click.option(
     "-kind",
-    type=click.Choice((*EDGE_KINDS, TERMINATING_KIND)),
+    type=click.Choice(GATEWAY_KINDS),
     help="The service kind. [default: that of the config entry with this name, else api-gateway]",
 )
 @click.option("-id", "service_id", default="", help="The service ID. [default: NAME]")
@@ -69,7 +71,22 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
     "-mesh-port",
     "ready_port",
     type=_PORT,
-    help="The port in the catalog. A terminating gateway takes calls there (default: 8443). Others respond to /ready.",
+    help="The port in the catalog. Terminating and mesh gateways take calls there (default: 8443). Others respond to "
+    "/ready.",
+)
+@click.option(
+    "-wan-address",
+    metavar="HOST[:PORT]",
+    help="The address at which other clusters reach a mesh gateway. [default: -address, else the node's WAN address]",
+)
+@click.option(
+    "-local-network",
+    "local_networks",
+    multiple=True,
+    callback=_networks,
+    metavar="CIDR",
+    help="A network whose clients may reach other clusters through a mesh gateway. May be repeated. [default: the "
+    "addresses of this datacenter's nodes and sidecars]",
 )
 @click.option("-label", "labels", type=Pair(), multiple=True, help="A label that selectors match. May be repeated.")
 @click.option(
@@ -100,6 +117,7 @@ def gateway(
     service_id: str,
     address: str,
     ready_port: int | None,
+    wan_address: str | None,
     labels: tuple[tuple[str, str], ...],
     stop: bool,
     of_namespace: str,
@@ -112,7 +130,7 @@ def gateway(
     """
     api, service_id = connect(), service_id or name
     former = cast(dict[str, Any] | None, api.get_or_none(f"/v1/agent/service/{segment(service_id)}"))
-    if former is not None and former.get("Kind") not in (*EDGE_KINDS, TERMINATING_KIND):
+    if former is not None and former.get("Kind") not in GATEWAY_KINDS:
         api.fail(f"the service {service_id} of this agent is not a gateway; choose another name, or set -id")
     if stop:
         if former is None:
@@ -121,25 +139,36 @@ def gateway(
         return
     if flags["proxy_protocol"] and not flags["trusted_proxies"]:
         raise click.UsageError("-proxy-protocol needs -trusted-proxy with the networks of your load balancers")
-    config = {
-        key: flags[key] for key in ("bind_address", "port_map", "trusted_proxies", "proxy_protocol") if flags[key]
-    }
+    keys = ("bind_address", "port_map", "trusted_proxies", "proxy_protocol", "local_networks")
+    config = {key: flags[key] for key in keys if flags[key]}
     limits = ("max_connections_per_client", "max_requests_per_second_per_client")
     config |= {key: flags[key] for key in limits if flags[key] is not None}
     kind = kind or _kind_for(api, name, former)
+    if kind != MESH_GATEWAY_KIND and (wan_address is not None or flags["local_networks"]):
+        raise click.UsageError("-wan-address and -local-network need -kind mesh-gateway")
+    port = ready_port or (0 if kind in EDGE_KINDS else _MESH_PORT)
     definition: dict[str, Json] = {
         "Kind": kind,
         "Name": name,
         "ID": service_id,
         "Address": address,
-        "Port": ready_port or (_TERMINATING_PORT if kind == TERMINATING_KIND else 0),
+        "Port": port,
         "Meta": {**default_labels(name), **dict(labels), **({"namespace": of_namespace} if of_namespace else {})},
         "Proxy": {"Config": {**config, "managed_gateway": True}},
     }
+    if wan_address is not None:
+        definition["TaggedAddresses"] = {"wan": _wan_address(wan_address, port)}
     # This removes the gateway's own check, which comes back with the result of the new settings.
     api.put("/v1/agent/service/register", {"replace-existing-checks": "true"}, body=definition)
     click.echo(f"Registered {definition['Kind']}: {service_id}")
     _report(api, service_id)
+
+
+def _wan_address(given: str, port: int) -> Json:
+    address = split_address(given, default_port=port)
+    if address is None or not is_server_name(address[0]):
+        raise click.UsageError(f"-wan-address: {given!r} is not in the form HOST[:PORT], such as 203.0.113.7:8443")
+    return {"Address": address[0], "Port": address[1]}
 
 
 def _kind_for(api: Api, name: str, former: dict[str, Any] | None) -> str:

@@ -13,6 +13,7 @@ from typing import Final
 from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.downstream.builder import Acceptor
 from agent.dataplane.downstream.proxy_header import ProxyHeaderReader
+from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics, Sample
 from agent.dataplane.tls.sniffer import Outcome, Sniffer, any_client_hello
@@ -26,7 +27,7 @@ from mesh.proxy.host_counts import Row
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.traffic.edge import EdgePolicy
 
-_REASONS: Final = ("client_limit", "proxy_protocol", "no_chain", "not_tls", "no_certificate")
+_REASONS: Final = ("client_limit", "proxy_protocol", "no_chain", "not_local", "not_tls", "no_certificate")
 _FATAL_ALERT: Final = b"\x15\x03\x03\x00\x02\x02"  # a record that the alert's number completes (RFC 8446 section 6)
 _HANDSHAKE_FAILURE: Final = _FATAL_ALERT + bytes((40,))
 _UNRECOGNIZED_NAME: Final = _FATAL_ALERT + bytes((112,))
@@ -143,6 +144,8 @@ class ChainSelector:
             self._reject(sock, client, "no_chain", text, _UNRECOGNIZED_NAME if is_tls and self.index.has_http else b"")
             return
         acceptor = self._acceptors[chain.name]
+        if isinstance(acceptor, TcpAcceptor) and not self._is_relayed(acceptor, sock, client, server_name):
+            return
         try:
             context = acceptor.tls.context_for(server_name)
         except (ConfigError, OSError) as error:  # loading a key needs a free descriptor
@@ -154,8 +157,25 @@ class ChainSelector:
         if context is not None:
             self._reactor.has_begun(sock.fileno())  # it has already waited for its turn, for the ClientHello
 
+    def _is_relayed(self, acceptor: TcpAcceptor, sock: socket.socket, client: Client, server_name: str) -> bool:
+        """Reject a connection for which a mesh gateway has no route, and return False in that case."""
+        index = acceptor.router.sni_index
+        if index is None:
+            return True
+        route = index.find(server_name)
+        if route is None:
+            text = f"the server name {server_name!r} is unknown, or its service is not exported"
+            self._reject(sock, client, "no_chain", text, b"")
+            return False
+        if not index.allows(route, client[0]):
+            text = f"only clients of this datacenter may connect to {server_name!r}; if it is one, set local_networks"
+            self._reject(sock, client, "not_local", text, b"")
+            return False
+        return True
+
     def _reject(self, sock: socket.socket, client: Client, reason: str, text: str, response: bytes) -> None:
-        self._count_rejected(reason, client[0], text, logging.WARNING if reason == "no_certificate" else logging.INFO)
+        level = logging.WARNING if reason in ("no_certificate", "not_local") else logging.INFO
+        self._count_rejected(reason, client[0], text, level)
         with contextlib.suppress(OSError):
             sock.recv(WIRE_BYTES_MAX)  # unread bytes would cause a reset, which can destroy the response
             sock.send(response)

@@ -9,6 +9,7 @@ from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.routing import Routing, for_outside, rate_limited, with_times
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
+from agent.dataplane.upstream.endpoint import Endpoint, key_of
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls, PlainTransport, Transport
 from mesh.http.head import RequestHead
@@ -21,6 +22,7 @@ from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.replies import Reply
 from mesh.proxy.router import Router, compile_routes
 from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxy.sni_index import SniIndex
 from mesh.proxyconfig.listener import NO_TARGET, ListenerConfig, Metadata
 from mesh.traffic.policy import PoolPolicy, RateLimit
 from mesh.traffic.route import RouteTable
@@ -125,12 +127,19 @@ class TcpRouter(ListenerRouter):
     def __init__(self, reactor: Reactor, target: PooledTarget, new_target: NewTarget, rows: Rows = no_rows) -> None:
         super().__init__(reactor, target, new_target, rows)
         self.needs_server_name = False
+        self.sni_index: SniIndex | None = None  # of a mesh gateway, which has no rules
         self._rules: tuple[TcpRule, ...] = ()
 
     def update(self, config: ListenerConfig, identity: SidecarIdentity) -> None:
         """Apply new targets, a new rate limit and new routes."""
         super().update(config, identity)
         self._rules = config.router.tcp_routes
+        routing = config.router.sni_routing
+        if routing is None:
+            self.sni_index = None
+        else:
+            index = self.sni_index = self.sni_index or SniIndex()
+            index.update(routing, config.router.targets)
         self.needs_server_name = needs_server_name(self._rules) or any(
             one.dynamic is not None and one.dynamic.config.needs_name for one in self.targets.values()
         )
@@ -141,12 +150,20 @@ class TcpRouter(ListenerRouter):
 
     def choose(self, server_name: str) -> PooledTarget | None:
         """Return the target of a new connection, or None if no route leads anywhere."""
+        if self.sni_index is not None:
+            route = self.sni_index.find(server_name)
+            return None if route is None else self.find(route.target.name)
         if not self._rules:
             return self.target
         rule = rule_for(self._rules, server_name)
         if rule is None or not rule.targets:
             return None
         return self.find(self.target.rng.choices(rule.targets, [one.weight for one in rule.targets])[0].target)
+
+    def named_endpoint(self, target: PooledTarget, server_name: str) -> Endpoint | None:
+        """Return the endpoint of the chosen target that a server name stands for, or None if any will do."""
+        route = None if self.sni_index is None else self.sni_index.find(server_name)
+        return None if route is None or route.endpoint is None else target.endpoint_with(key_of(route.endpoint))
 
 
 class HttpRouter(ListenerRouter):

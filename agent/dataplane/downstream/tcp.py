@@ -71,6 +71,7 @@ class TcpAccepted(Accepted):
         "acceptor",
         "decision",
         "flags",
+        "named_endpoint",
         "server_name",
         "target",
         "termination",
@@ -91,6 +92,7 @@ class TcpAccepted(Accepted):
         self._idle_s = NEVER
         self._ends_at = NEVER  # when it reaches its maximum duration
         self.server_name = ""  # the client's SNI, if a route or the target needs it
+        self.named_endpoint: Endpoint | None = None  # the only one to try, if the SNI names an instance
         self.flags = ""
         self.decision = ""
         self.termination = ""
@@ -156,6 +158,8 @@ class TcpAccepted(Accepted):
         spare = spare_attempts(len(self.target.balancer.levels)) if self.target.fails_over else 0
         if len(self._tried) >= CONNECT_ATTEMPTS_MAX + spare:
             return None
+        if self.named_endpoint is not None:
+            return None if self._tried else self.named_endpoint
         dynamic = self.target.dynamic
         if dynamic is not None:
             return None if self._tried else dynamic.choose(self.server_name, self.sock)

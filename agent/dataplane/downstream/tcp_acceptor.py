@@ -119,6 +119,7 @@ class TcpAcceptor(BaseAcceptor):
         target.metrics.relays += 1
         accepted = TcpAccepted(self.reactor, sock, self, target, client)
         accepted.server_name = server_name
+        accepted.named_endpoint = self.router.named_endpoint(target, server_name)
         self.accepted.add(accepted)
         if context is not None:
             accepted.attach_tls(context, server_side=True)

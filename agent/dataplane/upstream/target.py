@@ -71,6 +71,10 @@ class PooledTarget(TargetBase):
         """Return the configured endpoints that are in the subset."""
         return tuple(self._endpoints.values())
 
+    def endpoint_with(self, key: str) -> PooledEndpoint | None:
+        """Return the configured endpoint with this key, or None."""
+        return self._endpoints.get(key)
+
     @property
     def detector(self) -> OutlierDetector | None:
         """Return the outlier detector, or None if outlier detection is off."""

@@ -1,0 +1,112 @@
+"""The source of a mesh gateway, which follows every mesh service of its datacenter and the remote clusters."""
+
+from collections.abc import Iterable, Mapping
+from typing import cast
+
+import trio
+
+from agent.ca.declarations import LeafKey
+from agent.gateways.backends import scope_queries
+from agent.gateways.source import REFUSAL_CHECK_S, GatewayHost, Registration, Waiting, Wanted
+from agent.net.addresses import split_address
+from agent.sidecars.certificates import SidecarCertificates
+from agent.sidecars.facts import ClusterFacts, health_of
+from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
+from agent.sidecars.scopes import sidecar_scopes
+from agent.system.turn import Turn
+from mesh.model.catalog import Service, VirtualIp
+from mesh.model.destinations import is_local
+from mesh.model.query import Asks, ListNodes, ListVirtualIps
+from mesh.model.remotes import GatewayAddress
+from mesh.model.scopes import service_scope
+from mesh.names import fold
+from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.gateway import as_proxy
+from mesh.proxyconfig.gateway_settings import is_managed
+from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayFacts, MeshGatewayRenderer
+
+_SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
+_NODES = ListNodes()
+
+
+class MeshGatewaySource:
+    """The source of one mesh gateway. Its users in `cluster` begin with `key`, and each service is one of them."""
+
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
+        self._key = key
+        self._host = host
+        self._cluster = cluster
+        self._certificates = SidecarCertificates(host.leaves)
+        self._renderer = MeshGatewayRenderer()
+        self._listed: tuple[VirtualIp, ...] = ()
+        self._users: dict[str, str] = {}  # by case-folded service name
+
+    async def render(
+        self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
+    ) -> Wanted | Waiting:
+        host, cluster = self._host, self._cluster
+        service = as_proxy(registration.service, cluster.chains.config)
+        self._certificates.assign(self._key, LeafKey(service.service, registration.declaration))
+        self._certificates.settle()
+        if not self._follow_own(service) or not is_managed(service):
+            return Waiting()
+        await self._follow_services(cluster.value(_SERVICES, ()))
+        leaf = self._certificates.leaf(self._key)
+        if leaf is None:
+            refusal = self._certificates.refusal(self._key)
+            reason = f"the gateway has no certificate: {refusal}" if refusal else ""
+            return Waiting(reason, trio.current_time() + REFUSAL_CHECK_S)
+        waiting = cluster.waiting()
+        services = {name: cluster.instances(name) for name, user in self._users.items() if user not in waiting}
+        if len(services) < len(self._users) and (needs_all or not served):
+            return Waiting()  # the gateway must not become healthy while it would reject valid names
+        own = SidecarFacts(
+            host.facts, service, 0, host.leaves.roots, leaf.certificate_pem, leaf.private_key_pem, (),
+            cluster.chains.config, {}, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
+        )  # fmt: skip
+        remotes, listening = cluster.value(REMOTE_CLUSTERS, ()), (one for one in host.servers.all() if one.peering_port)
+        facts = MeshGatewayFacts(
+            own,
+            services,
+            remotes,
+            cluster.value(_NODES, ()),
+            [GatewayAddress(one.address[0], one.peering_port, one.alive) for one in listening],
+            {one.origin.peer: _addresses(one.peering_addresses) for one in remotes if one.origin.peer},
+        )
+        warnings: list[str] = []
+        proxy = self._renderer.render(facts, served.get(service.service_id), warnings)
+        return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings))
+
+    def close(self) -> None:
+        for user in (self._key, *self._users.values()):
+            self._cluster.follow(user, ())
+        self._certificates.clear()
+
+    def _follow_own(self, service: Service) -> bool:
+        """Follow the gateway's settings and the lists of services and clusters. Return whether they have arrived."""
+        cluster = self._cluster
+        assert service.proxy is not None
+        queries = scope_queries(sidecar_scopes(service, service.proxy, (), cluster.chains))
+        queries += cast(tuple[Asks[object], ...], (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS))
+        if LOCAL_NETWORKS not in service.proxy.config:
+            queries.append(cast(Asks[object], _NODES))
+        cluster.follow(self._key, queries)
+        return cluster.has_entries and self._key not in cluster.waiting()
+
+    async def _follow_services(self, listed: tuple[VirtualIp, ...]) -> None:
+        """Follow the instances and the resolvers of exactly these services."""
+        if listed is self._listed:
+            return
+        names, turn = {fold(row.service) for row in listed if is_local(row.service)}, Turn()
+        for name in self._users.keys() - names:
+            self._cluster.follow(self._users.pop(name), ())
+        for name in sorted(names - self._users.keys()):
+            user = self._users[name] = f"{self._key} {name}"
+            self._cluster.follow(user, (*scope_queries((service_scope(name),)), cast(Asks[object], health_of(name))))
+            await turn.share()
+        self._listed = listed
+
+
+def _addresses(texts: Iterable[str]) -> list[GatewayAddress]:
+    return [GatewayAddress(*address) for address in map(split_address, texts) if address is not None]

@@ -1,0 +1,249 @@
+"""Rendering of a mesh gateway: one filter chain that relays TCP by server name (SNI) and decrypts nothing.
+
+| Server name | Destination | Clients |
+|---|---|---|
+| `i-<hash>.<service>.default.<dc>.internal.<trust domain>` | that instance | any |
+| `[<subset>.]<service>.default.<dc>.internal.<trust domain>` | a healthy instance | any |
+| `server.<dc>.peering.<trust domain>` | a server's peering port | any |
+| `*.<dc>.internal.<trust domain>` of a remote cluster | a mesh gateway of that cluster | local |
+| `server.<dc>.peering.<trust domain>` of a peer | a peering address of that peer | local |
+
+Each service is one target, whose endpoints have the names of its instances. A change therefore renders and sends only
+the service that it concerns.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from mesh.errors import ConfigError
+from mesh.model.catalog import TERMINATING_KIND, Node
+from mesh.model.check import ServiceHealth
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.kubernetes_services import is_unmeshed
+from mesh.model.networks import canonical_address
+from mesh.model.peering import is_exported, peering_server_name, peers_through_gateways
+from mesh.model.remotes import GatewayAddress, RemoteCluster, gateway_addresses, instance_key
+from mesh.proxy.server_names import is_server_name
+from mesh.proxy.sidecar_config import (
+    EndpointConfig,
+    FilterChain,
+    GatewayListener,
+    LimitsConfig,
+    SidecarConfig,
+    SniRouting,
+    TargetConfig,
+)
+from mesh.proxyconfig.endpoints import endpoint_of, ip_address, matching_instances
+from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.gateway_port import registered_port_listeners
+from mesh.proxyconfig.gateway_settings import networks_in
+from mesh.proxyconfig.remote_endpoints import dialable
+from mesh.proxyconfig.render import without_listeners
+from mesh.proxyconfig.server_names import instance_server_name, service_server_name
+from mesh.traffic.fields import LenientTable
+from mesh.traffic.policy import LoadBalancing, Probation
+
+CHAIN_NAME: Final = "mesh"
+LOCAL_NETWORKS: Final = "local_networks"  # the key in Proxy.Config
+
+_LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1/128")
+# The limits are for all callers together. The connect timeout leaves time for a second attempt within a caller's 5 s.
+_RELAY: Final = TargetConfig(
+    "",
+    (),
+    connect_timeout_s=2.0,
+    limits=LimitsConfig(8192, 8192, 8192),
+    load_balancing=LoadBalancing(panic_threshold=0.0),
+    plain=True,
+)
+# The health of remote addresses is outdated while the link is cut, so failed connections decide. If all have failed,
+# all are tried.
+_HOP: Final = replace(
+    _RELAY, load_balancing=LoadBalancing(panic_threshold=1.0), probation=Probation(failures=2, penalty_max_s=10.0)
+)
+
+_Zone = tuple[str, str]  # a datacenter and its trust domain
+
+
+@dataclass(frozen=True)
+class MeshGatewayFacts:
+    """The inputs of a mesh gateway. `proxy` has its registration, the config entries and the local mesh gateways.
+
+    `services` has the sidecars, Connect-native instances and terminating gateways of each local service, by case-folded
+    name. `servers` are the peering ports of this cluster, and `peering_addresses` those of each peer.
+    """
+
+    proxy: SidecarFacts
+    services: Mapping[str, Sequence[ServiceHealth]]
+    remotes: Sequence[RemoteCluster]
+    nodes: Sequence[Node]
+    servers: Sequence[GatewayAddress]
+    peering_addresses: Mapping[str, Sequence[GatewayAddress]]
+
+
+class _Service(NamedTuple):
+    """The targets of a service, the addresses from which its sidecars call, and the inputs of both."""
+
+    rows: Sequence[ServiceHealth]
+    resolver: ConfigEntry | None
+    targets: tuple[TargetConfig, ...]
+    addresses: frozenset[str]
+    warnings: tuple[str, ...]
+
+
+class MeshGatewayRenderer:
+    """The incremental renderer of one mesh gateway. The targets of unchanged services stay the same objects."""
+
+    def __init__(self) -> None:
+        self._zone: _Zone = "", ""
+        self._services: dict[str, _Service] = {}
+        self._nodes: Sequence[Node] = ()
+        self._node_addresses = frozenset[str]()
+        self._address_counts = Counter[str]()  # the nodes count once, and so does each service
+        self._local_addresses: tuple[str, ...] | None = None  # None: outdated
+
+    def render(self, facts: MeshGatewayFacts, former: SidecarConfig | None, warnings: list[str]) -> SidecarConfig:
+        """Render the gateway's configuration. An invalid access log format keeps its value from `former`."""
+        own = facts.proxy
+        self._update_services(facts)
+        is_federated = any(one.origin.datacenter for one in facts.remotes)
+        exports = {name for one in facts.remotes for name in one.exported}
+        routed = [one for name, one in self._services.items() if is_federated or is_exported(exports, name)]
+        warnings += (text for one in routed for text in one.warnings)
+        targets = [target for one in routed for target in one.targets]
+        targets += _hops(facts)
+        chain = FilterChain(CHAIN_NAME, "tcp", targets=tuple(targets), sni_routing=self._routing(facts, warnings))
+        config = without_listeners(own, former, warnings)
+        defaults = config.connection_defaults
+        # The sidecars at both ends have the idle timeout. A default here would cut a longer one short.
+        defaults = replace(defaults, tcp_idle_timeout_s=defaults.tcp_idle_timeout_s or 0.0)
+        return replace(config, gateway=_listeners(own, chain, warnings), connection_defaults=defaults)
+
+    def _update_services(self, facts: MeshGatewayFacts) -> None:
+        zone = facts.proxy.host.datacenter, facts.proxy.roots.trust_domain
+        is_same_zone, self._zone = zone == self._zone, zone
+        entries = facts.proxy.config.entries
+        for name in self._services.keys() - facts.services.keys():
+            self._count(self._services.pop(name).addresses, frozenset())
+        for name, rows in facts.services.items():
+            former, resolver = self._services.get(name), entries.get(("service-resolver", name))
+            if former is None or not is_same_zone or former.rows is not rows or former.resolver != resolver:
+                service = self._services[name] = _service(name, rows, resolver, zone)
+                self._count(frozenset() if former is None else former.addresses, service.addresses)
+
+    def _count(self, before: frozenset[str], after: frozenset[str]) -> None:
+        """Update the local addresses after those of the nodes or of one service have changed."""
+        counts = self._address_counts
+        for address in before ^ after:
+            counts[address] += 1 if address in after else -1
+            if counts[address] == (1 if address in after else 0):  # its first user has come, or its last has gone
+                self._local_addresses = None
+            if not counts[address]:
+                del counts[address]
+
+    def _routing(self, facts: MeshGatewayFacts, warnings: list[str]) -> SniRouting:
+        """Return the local clients: the configured networks, or else the nodes and mesh instances in the catalog."""
+        proxy = facts.proxy.service.proxy
+        assert proxy is not None
+        if LOCAL_NETWORKS in proxy.config:
+            return SniRouting(local_networks=networks_in(proxy.config, LOCAL_NETWORKS, warnings))
+        if facts.nodes is not self._nodes:
+            addresses = _ip_addresses(node.address for node in facts.nodes)
+            self._count(self._node_addresses, addresses)
+            self._nodes, self._node_addresses = facts.nodes, addresses
+        if self._local_addresses is None:
+            self._local_addresses = tuple(self._address_counts)
+        return SniRouting(self._local_addresses, _LOOPBACK_NETWORKS)
+
+
+def _ip_addresses(addresses: Iterable[str]) -> frozenset[str]:
+    return frozenset(filter(None, map(canonical_address, addresses)))
+
+
+def _address_of(row: ServiceHealth) -> str:
+    return row.service.address or row.node.address
+
+
+def _endpoint(row: ServiceHealth, *, only_passing: bool = False) -> EndpointConfig:
+    return replace(endpoint_of(row, _address_of(row), 0, only_passing=only_passing), locality="", metadata=())
+
+
+def _service(name: str, rows: Sequence[ServiceHealth], resolver: ConfigEntry | None, zone: _Zone) -> _Service:
+    """Render the target of a service, which has all its instances, and one for each subset of its resolver."""
+    usable = [
+        row
+        for row in rows
+        if not is_unmeshed(row.service) and is_server_name(_address_of(row)) and 1 <= row.service.port <= 65535
+    ]
+    settings, warnings = LenientTable(resolver and resolver.body), []
+    subsets, default = settings.named_tables("Subsets"), settings.text("DefaultSubset")
+    base = replace(_RELAY, service=name, datacenter=zone[0])
+    own_name = service_server_name(name, *zone).lower()
+    instances = tuple(
+        replace(_endpoint(row), server_name=instance_server_name(instance_key(row), name, *zone).lower())
+        for row in usable
+    )
+    targets = [replace(base, name=name, endpoints=instances, server_names=() if default in subsets else (own_name,))]
+    gateways = [row for row in usable if row.service.kind == TERMINATING_KIND]  # these apply the filter themselves
+    others = [row for row in usable if row.service.kind != TERMINATING_KIND]
+    for key, subset in subsets.items():
+        try:
+            chosen = matching_instances(others, subset.text("Filter"), zone[0])
+        except ConfigError as error:
+            warnings.append(f"the subset {key} of {name} is not routed: {error}")
+            continue
+        endpoints = tuple(_endpoint(row, only_passing=subset.flag("OnlyPassing")) for row in (*chosen, *gateways))
+        names = (f"{key.lower()}.{own_name}", own_name) if key == default else (f"{key.lower()}.{own_name}",)
+        targets.append(replace(base, name=f"{key}.{name}", endpoints=endpoints, server_names=names))
+    return _Service(rows, resolver, tuple(targets), _ip_addresses(map(_address_of, usable)), tuple(warnings))
+
+
+def _hops(facts: MeshGatewayFacts) -> Iterator[TargetConfig]:
+    """Yield the targets for the gateways of remote clusters, and for peering streams."""
+    own = facts.proxy
+    local = (*gateway_addresses(own.mesh_gateways, wan=False), *gateway_addresses(own.mesh_gateways, wan=True))
+    loops = {(one.address, one.port) for one in local}  # a local gateway would relay the connection to itself
+    has_streams = peers_through_gateways(own.config.entries.get(("mesh", "mesh")))
+    zone = own.host.datacenter.lower(), own.roots.trust_domain.lower()
+    if has_streams:
+        yield _hop("(servers)", peering_server_name(*zone), facts.servers, (), local_only=False)
+    taken = {zone}
+    for cluster in sorted(facts.remotes, key=lambda one: bool(one.origin.peer)):  # no peer takes a datacenter's names
+        zone = cluster.datacenter.lower(), cluster.trust_domain.lower()
+        if not all(zone) or zone in taken:
+            continue
+        taken.add(zone)
+        yield _hop(f"({cluster.origin})", f"*.{zone[0]}.internal.{zone[1]}", cluster.gateways, loops, local_only=True)
+        if has_streams and cluster.origin.peer:
+            addresses = facts.peering_addresses.get(cluster.origin.peer, ())
+            yield _hop(f"(servers of {cluster.origin})", peering_server_name(*zone), addresses, loops, local_only=True)
+
+
+def _hop(
+    name: str,
+    server_name: str,
+    addresses: Sequence[GatewayAddress],
+    excluded: Collection[tuple[str, int]],
+    *,
+    local_only: bool,
+) -> TargetConfig:
+    usable = dialable([one for one in addresses if (one.address, one.port) not in excluded])
+    endpoints = dict.fromkeys(EndpointConfig(f"{one.address}:{one.port}", one.address, one.port) for one in usable)
+    return replace(_HOP, name=name, endpoints=tuple(endpoints), server_names=(server_name,), local_only=local_only)
+
+
+def _listeners(own: SidecarFacts, chain: FilterChain, warnings: list[str]) -> tuple[GatewayListener, ...]:
+    """Return the listeners on the registered port, and on the tagged addresses if the settings ask for that."""
+    assert own.service.proxy is not None
+    tagged = []
+    if LenientTable(own.service.proxy.config).flag("envoy_gateway_bind_tagged_addresses"):
+        for tag, one in own.service.tagged_addresses.items():
+            if address := ip_address(one.address):
+                tagged.append((address, one.port or own.service.port))
+            else:
+                warnings.append(f"the gateway does not listen on its tagged address {tag}, which is no IP address")
+    return registered_port_listeners(own, (chain,), warnings, tagged)

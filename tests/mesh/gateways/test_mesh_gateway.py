@@ -1,0 +1,157 @@
+"""The routes of a mesh gateway, as rendered and as a worker looks them up."""
+
+from msgspec.structs import replace
+
+from mesh.model.ca import CaRoots
+from mesh.model.catalog import Node, Proxy, Service, ServiceAddress
+from mesh.model.check import Check, ServiceHealth
+from mesh.model.remotes import GatewayAddress, Origin, RemoteCluster, instance_key
+from mesh.proxy.resources import difference, merged
+from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from mesh.proxy.sni_index import SniIndex
+from mesh.proxyconfig.chain_validation import servable_chain
+from mesh.proxyconfig.facts import HostFacts, SidecarFacts
+from mesh.proxyconfig.gateway import as_proxy
+from mesh.proxyconfig.mesh_gateway import MeshGatewayFacts, MeshGatewayRenderer
+from mesh.proxyconfig.server_names import instance_server_name
+from mesh.wire import encode
+from tests.support.consul_gateways import Cluster
+
+ZONE = "default.dc1.internal.td.consul"
+NODE = Node("n1", "10.0.0.1")
+GATEWAY = Service("wan", "wan", "mesh-gateway", address="10.0.0.9", port=8443, proxy=Proxy(""))
+DC2 = RemoteCluster(Origin("dc2"), "dc2", "two.consul", gateways=(GatewayAddress("192.0.2.2", 8443),))
+EAST = RemoteCluster(Origin(peer="east"), "dc1", "east.consul", gateways=(GatewayAddress("east.test", 443),))
+THROUGH_GATEWAYS = {"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": True}}
+
+
+def row(address: str, status: str = "passing", **meta: str) -> ServiceHealth:
+    check = Check(node="n1", check_id="up", name="up", status=status)
+    service = Service("api-sidecar-proxy", f"Api-{address}", "connect-proxy", address=address, port=21000, meta=meta)
+    return ServiceHealth(NODE, service, (check,))
+
+
+class Gateway:
+    """A renderer, and the index of a worker that receives each result."""
+
+    def __init__(self, *entries: object, service: Service = GATEWAY, **config: object) -> None:
+        effective = Cluster(*entries).config
+        service = as_proxy(replace(service, proxy=Proxy("", config=config)), effective)
+        host, roots = HostFacts("dc1", "10.0.0.1", default_allow=False), CaRoots(trust_domain="td.consul")
+        own = (ServiceHealth(NODE, service, ()),)
+        self._own = SidecarFacts(host, service, 0, roots, "chain", "key", (), effective, {}, mesh_gateways=own)
+        self._renderer, self._index = MeshGatewayRenderer(), SniIndex()
+        self.warnings: list[str] = []
+
+    def render(self, *remotes: RemoteCluster, nodes: tuple[Node, ...] = (NODE,), **services) -> SidecarConfig:
+        servers = GatewayAddress("10.0.0.2", 8503), GatewayAddress("10.0.0.3", 8503, healthy=False)
+        facts = MeshGatewayFacts(self._own, services, remotes, nodes, servers, {"east": [GatewayAddress("e.test", 1)]})
+        config = self._renderer.render(facts, None, self.warnings)
+        (chain,) = config.gateway[0].chains
+        assert not servable_chain(chain, config, 8443).problems
+        self._index.update(chain.sni_routing, chain.targets)
+        return config
+
+    def reaches(self, server_name: str, client: str = "10.0.0.1") -> list[str] | None:
+        """Return the addresses to which a connection may go, or None if it is rejected."""
+        route = self._index.find(server_name)
+        if route is None or not self._index.allows(route, client):
+            return None
+        return (
+            [one.address for one in route.target.endpoints if one.healthy]
+            if route.endpoint is None
+            else [route.endpoint.address]
+        )
+
+
+def name_of(one: ServiceHealth) -> str:
+    return instance_server_name(instance_key(one), "API", "dc1", "td.consul")
+
+
+def test_instances_services_and_subsets_have_names() -> None:
+    subsets = {"v1": {"Filter": "Service.Meta.v == 1"}, "v2": {"Filter": "Service.Meta.v == 2", "OnlyPassing": True}}
+    gateway = Gateway({"Kind": "service-resolver", "Name": "api", "Subsets": subsets, "DefaultSubset": "v1"})
+    rows = row("10.1.0.1", v="1"), row("10.1.0.2", v="2"), row("10.1.0.3", "warning", v="2"), row("a b")
+    gateway.render(DC2, api=rows, db=(row("10.2.0.1"), row("10.2.0.2", "critical")))
+
+    assert [gateway.reaches(name_of(one)) for one in rows] == [["10.1.0.1"], ["10.1.0.2"], ["10.1.0.3"], None]
+    assert gateway.reaches(f"api.{ZONE}") == gateway.reaches(f"v1.api.{ZONE}") == ["10.1.0.1"]
+    assert gateway.reaches(f"v2.api.{ZONE}") == ["10.1.0.2"]
+    assert gateway.reaches(f"db.{ZONE}", "198.51.100.1") == ["10.2.0.1"]
+    assert gateway.reaches(f"v3.api.{ZONE}") is gateway.reaches("") is None
+
+
+def test_without_a_federation_only_exported_services_are_routed() -> None:
+    gateway, services = Gateway(), {"api": (row("10.1.0.1"),), "db": (row("10.2.0.1"),)}
+    routed = []
+    for remotes in ((DC2,), (), (replace(EAST, exported=("*",)),), (replace(EAST, exported=("db",)),), (EAST,)):
+        gateway.render(*remotes, **services)
+        routed.append([name for name in services if gateway.reaches(f"{name}.{ZONE}")])
+
+    assert routed == [["api", "db"], [], ["api", "db"], ["db"], []]
+    assert gateway.reaches(name_of(services["api"][0])) is None
+
+
+def test_remote_clusters_are_reached_only_from_the_addresses_in_the_catalog() -> None:
+    gateway, name = Gateway(), "i-1.api.default.dc1.internal.east.consul"
+    clients = "10.0.0.1", "10.1.0.1", "127.0.0.1", "198.51.100.1"
+    gateway.render(EAST, web=(row("10.1.0.1"), row("10.0.0.1")))
+    assert [gateway.reaches(name, one) for one in clients] == [["east.test"]] * 3 + [None]
+
+    gateway.render(EAST)
+    assert [bool(gateway.reaches(name, one)) for one in clients] == [True, False, True, False]
+    gateway.render(EAST, nodes=())
+    assert gateway.reaches(name) is None
+
+
+def test_local_networks_replace_the_catalog_and_an_invalid_one_admits_nobody() -> None:
+    gateway = Gateway(local_networks=["172.16.0.0/12", "everyone"])
+    gateway.render(DC2)
+
+    reached = [gateway.reaches("api.default.dc2.internal.two.consul", one) for one in ("172.16.0.5", "10.0.0.1")]
+    assert reached == [["192.0.2.2"], None]
+    assert gateway.warnings == ["local_networks: 'everyone' is not an address or a network such as 10.0.0.0/8"]
+
+
+def test_a_peer_cannot_take_another_clusters_names_or_make_the_gateway_call_itself() -> None:
+    gateway = Gateway()
+    thief = replace(EAST, datacenter="dc2", trust_domain="two.consul")
+    twin = replace(EAST, origin=Origin(peer="twin"), trust_domain="td.consul")
+    loop = RemoteCluster(Origin(peer="loop"), "dc1", "loop.consul", gateways=(GatewayAddress("10.0.0.9", 8443),))
+    gateway.render(thief, twin, loop, DC2)
+
+    assert gateway.reaches("api.default.dc2.internal.two.consul") == ["192.0.2.2"]
+    assert gateway.reaches(f"api.{ZONE}") is None
+    assert gateway.reaches("api.default.dc1.internal.loop.consul") == []
+
+
+def test_peering_streams_are_relayed_only_if_the_mesh_entry_asks_for_that() -> None:
+    own, theirs = "server.dc1.peering.td.consul", "server.dc1.peering.east.consul"
+    closed, gateway = Gateway(), Gateway(THROUGH_GATEWAYS)
+    closed.render(EAST)
+    gateway.render(EAST)
+
+    assert closed.reaches(own) is closed.reaches(theirs) is gateway.reaches(theirs, "198.51.100.1") is None
+    assert (gateway.reaches(own, "198.51.100.1"), gateway.reaches(theirs)) == (["10.0.0.2"], ["e.test"])
+
+
+def test_the_gateway_can_listen_on_its_wan_address_and_has_no_idle_timeout() -> None:
+    service = replace(GATEWAY, tagged_addresses={"wan": ServiceAddress("192.0.2.1", 443)})
+    config = Gateway(service=service, envoy_gateway_bind_tagged_addresses=True).render()
+
+    assert [(one.bind_address, one.bind_port) for one in config.gateway] == [("10.0.0.9", 8443), ("192.0.2.1", 443)]
+    assert config.connection_defaults.tcp_idle_timeout_s == 0
+
+
+def test_a_change_of_one_instance_sends_only_its_service() -> None:
+    gateway = Gateway(local_networks="10.0.0.0/8")
+    services = {f"s{at}": tuple(row(f"10.1.{at}.{one}") for one in range(5)) for at in range(100)}
+    before = WorkerConfig(1, (gateway.render(DC2, **services),))
+    after = WorkerConfig(2, (gateway.render(DC2, **services | {"s7": services["s7"][1:]}),))
+
+    change = difference(before, after)
+
+    assert [part.name for part in change.edits[0].targets if not isinstance(part, tuple)] == ["s7"]
+    assert len(encode(change)) * 30 < len(encode(after))
+    assert merged(before, change) == after
+    assert gateway.reaches(f"s7.{ZONE}") == [f"10.1.7.{one}" for one in range(1, 5)]
