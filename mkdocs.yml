@@ -107,6 +107,7 @@ nav:
           - how-to/containers.md
           - how-to/multiple-datacenters.md
           - how-to/peering.md
+          - how-to/mesh-gateways.md
           - how-to/regional-failover.md
           - how-to/gossip.md
   - Kubernetes:
@@ -137,6 +138,7 @@ nav:
       - reference/resources.md
       - reference/traffic.md
       - reference/intentions.md
+      - reference/mesh-gateways.md
       - reference/peering.md
       - reference/redirection.md
       - reference/network-namespaces.md

@@ -9,7 +9,7 @@ BENCHMARKS = (
     "kv_puts", "kv_gets", "kv_million", "catch_up", "blocking_queries", "agent_tls", "intention_flips", "leader_death",
     "api_reads", "tokens", "dns_queries", "crowded_agent", "thousand_checks", "open_page", "large_page",
     "many_sidecars", "footprint", "gossip_thousand", "gossip_pool", "worker_soak", "policy_oracle", "abuse",
-    "costly_requests", "large_reads", "fleet", "gateway", "gateway_routes", "network_namespaces",
+    "costly_requests", "large_reads", "fleet", "gateway", "gateway_routes", "mesh_gateway", "network_namespaces",
 )  # fmt: skip
 
 

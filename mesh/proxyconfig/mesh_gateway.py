@@ -23,6 +23,7 @@ from mesh.errors import ConfigError
 from mesh.model.catalog import TERMINATING_KIND, Node
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.destinations import remote_label
 from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.networks import canonical_address
 from mesh.model.peering import is_exported, peering_server_name, peers_through_gateways
@@ -50,6 +51,7 @@ from mesh.traffic.policy import LoadBalancing, Probation
 CHAIN_NAME: Final = "mesh"
 LOCAL_NETWORKS: Final = "local_networks"  # the key in Proxy.Config
 
+_SERVERS: Final = "consul"  # reserved, so no mesh service has this target name
 _LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1/128")
 # The limits are for all callers together. The connect timeout leaves time for a second attempt within a caller's 5 s.
 _RELAY: Final = TargetConfig(
@@ -210,17 +212,25 @@ def _hops(facts: MeshGatewayFacts) -> Iterator[TargetConfig]:
     has_streams = peers_through_gateways(own.config.entries.get(("mesh", "mesh")))
     zone = own.host.datacenter.lower(), own.roots.trust_domain.lower()
     if has_streams:
-        yield _hop("(servers)", peering_server_name(*zone), facts.servers, (), local_only=False)
+        yield _hop(_SERVERS, peering_server_name(*zone), facts.servers, (), local_only=False)
     taken = {zone}
     for cluster in sorted(facts.remotes, key=lambda one: bool(one.origin.peer)):  # no peer takes a datacenter's names
         zone = cluster.datacenter.lower(), cluster.trust_domain.lower()
         if not all(zone) or zone in taken:
             continue
         taken.add(zone)
-        yield _hop(f"({cluster.origin})", f"*.{zone[0]}.internal.{zone[1]}", cluster.gateways, loops, local_only=True)
+        yield _hop(
+            remote_label("*", cluster.origin),
+            f"*.{zone[0]}.internal.{zone[1]}",
+            cluster.gateways,
+            loops,
+            local_only=True,
+        )
         if has_streams and cluster.origin.peer:
             addresses = facts.peering_addresses.get(cluster.origin.peer, ())
-            yield _hop(f"(servers of {cluster.origin})", peering_server_name(*zone), addresses, loops, local_only=True)
+            yield _hop(
+                remote_label(_SERVERS, cluster.origin), peering_server_name(*zone), addresses, loops, local_only=True
+            )
 
 
 def _hop(

@@ -14,6 +14,7 @@ from tests.support.loopback import loopback_address
 from tests.support.processes import AgentProcess, wait_until
 
 PORT = 8443
+SETTINGS = {"log_level": "info", "telemetry": {"prometheus_retention_time": "1m"}}
 UPSTREAM_PORTS = {"remote": 9101, "local": 9102, "external": 9103, "peer": 9104}
 
 
@@ -50,7 +51,7 @@ def sites(tmp_path_factory):
     with ExitStack() as stack:
         started = []
         for name in Sites._fields:
-            agent = AgentProcess(name, folder, "-dev", f"-datacenter={name}", "-proxy-workers=1")
+            agent = AgentProcess(name, folder, "-dev", f"-datacenter={name}", "-proxy-workers=1", settings=SETTINGS)
             started.append(GatewayMesh(agent))
             for undo in (started[-1].close, agent.kill_workers, agent.kill):
                 stack.callback(undo)
@@ -79,7 +80,9 @@ def count(site: GatewayMesh, metric: str, *labels: str) -> float:
 
 def wait_relayed(site: GatewayMesh, target: str) -> None:
     label = f'envoy_cluster_name="{target}"'
-    wait_until(lambda: count(site, "envoy_cluster_upstream_cx_total", label), why=site.agent.log.read_text)
+    wait_until(
+        lambda: count(site, "envoy_cluster_upstream_cx_total", label), timeout_s=WAIT_S, why=site.agent.log.read_text
+    )
 
 
 def is_routed(site: GatewayMesh, service: str) -> bool:
@@ -103,14 +106,14 @@ def test_calls_through_the_remote_gateway_reach_every_instance_and_new_ones_too(
 
     wait_relayed(sites.west, "api")
     assert is_routed(sites.west, "api")
-    assert "i-*.api.default.west.internal." in sites.west.command("proxy-config", "routes", "wan")
+    assert "i-*.api.default.west.internal." in sites.west.command("proxy-config", "routes", "-service=wan")
 
 
 def test_calls_pass_both_gateways_in_the_mode_local(sites):
     sites.west.backend("db")
     call(sites, "local", "db")
 
-    wait_relayed(sites.east, "(datacenter west)")
+    wait_relayed(sites.east, "*@west")
     wait_relayed(sites.west, "db")
 
 
@@ -135,12 +138,13 @@ def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(
     exported = [{"Name": "shop", "Consumers": [{"Peer": "east"}]}]
     north.apply({"Kind": "exported-services", "Name": "default", "Services": exported})
     token = north.command("peering", "generate-token", "-name", "east").strip()
+    wait_until(lambda: ":8503" in north.command("proxy-config", "endpoints", "-service=wan"), timeout_s=WAIT_S)
     east.command("peering", "establish", "-name", "north", "-peering-token", token)
 
     call(sites, "peer", "shop")
 
-    wait_relayed(north, "(servers)")
-    wait_relayed(east, "(peer north)")
+    wait_relayed(north, "consul")
+    wait_relayed(east, "*@peer=north")
     assert is_routed(north, "shop")
     rejected = count(north, "mesh_gateway_connections_rejected_total", 'reason="no_chain"')
     assert not is_routed(north, "private")
@@ -154,8 +158,8 @@ def test_the_command_registers_the_wan_address_and_rejects_it_for_other_kinds(si
     north, address = sites.north, loopback_address()
     wan = loopback_address()
     flags = ("-kind", "mesh-gateway", "-address", address, "-local-network", "127.0.0.0/8")
-    assert "HOST[:PORT]" in north.command("gateway", "second", *flags, "-wan-address", "a:b", status=2)
-    assert "need -kind mesh-gateway" in north.command("gateway", "second", "-wan-address", wan, status=2)
+    assert "HOST[:PORT]" in north.command("gateway", "second", *flags, "-wan-address", "a:b", status=1)
+    assert "need -kind mesh-gateway" in north.command("gateway", "second", "-wan-address", wan, status=1)
 
     assert f"{address}:{PORT}" in north.command("gateway", "second", *flags, "-wan-address", f"{wan}:443")
 

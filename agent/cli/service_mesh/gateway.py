@@ -101,7 +101,8 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
 @click.option(
     "-max-connections-per-client",
     type=click.IntRange(0),
-    help="The limit on open connections from one client address, or 0 for none. [default: 1024]",
+    help="The limit on open connections from one client address, or 0 for none. [default: 1024; terminating and "
+    "mesh gateways: 0]",
 )
 @click.option(
     "-max-requests-per-second-per-client",
@@ -127,6 +128,8 @@ def gateway(
 
     The gateway serves the Gateway resources and config entries that name it or select its labels. It runs until -stop,
     also across agent restarts. Running the command again replaces its settings without closing connections.
+
+    A mesh gateway needs no configuration. It relays calls to and from other datacenters and peers.
     """
     api, service_id = connect(), service_id or name
     former = cast(dict[str, Any] | None, api.get_or_none(f"/v1/agent/service/{segment(service_id)}"))

@@ -5,11 +5,13 @@ import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from agent.definitions import check_definition, service_definition
+from agent.definitions import ServiceDefinition, check_definition, service_definition
 from agent.services.entries import cut_output
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed
+from mesh.model.catalog import Service
+from mesh.proxyconfig.gateway_settings import is_managed
 
 # The machine that runs the suite may be busy: slowness is not a failure.
 unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -322,3 +324,21 @@ async def test_a_service_has_the_secret_it_was_registered_by_also_after_a_restar
     assert (again.token_of("web"), again.token_of("own")) == ("sent", "own")
     assert all(path.stat().st_mode & 0o777 == 0o600 for path in (tmp_path / "services").iterdir())
     assert "sent" not in repr(service_definition({"Name": "web", "Token": "sent"}))
+
+
+async def test_a_mesh_gateway_that_an_earlier_release_stored_is_not_run_until_it_is_registered_again(tmp_path):
+    gateway = ServiceDefinition(Service("wan", "wan", "mesh-gateway", port=8443))
+
+    async def restored():
+        state = LocalState("n1", Runtime(), data_dir=tmp_path)
+        await state.restore()
+        return state
+
+    await (await restored()).add_service(gateway)
+    (path,) = (tmp_path / "services").iterdir()
+    path.write_text(path.read_text().replace(',"runs_mesh_gateways":true', ""))
+    state = await restored()
+    assert not is_managed(state.service("wan"))
+
+    await state.add_service(gateway)
+    assert is_managed((await restored()).service("wan"))

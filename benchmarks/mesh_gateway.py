@@ -1,0 +1,196 @@
+"""A mesh gateway beside Envoy's SNI proxy, measured in turn in one run, and the cost of a change in a large catalog.
+
+    client (wrk) -> TLS -> gateway -> the same TLS -> application (nginx)
+
+Both gateways read the server name and relay the bytes, with as many workers and no access log. The CPU time of Mesh
+includes its agent's. nginx is registered as a Connect-native instance. A second datacenter exists only because a
+gateway without one routes nothing. Run: `python -m benchmarks.mesh_gateway [--rounds 3] [--seconds 2] [CASE ...]`.
+"""
+
+import argparse
+import json
+import socket
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks import envoy
+from benchmarks.gateway_routes import installed_mesh
+from benchmarks.load import Result, alternate, requests
+from benchmarks.peers import Peer, end, is_compiled, nginx_command
+from benchmarks.service import start_service
+from benchmarks.traffic import Case, compare, heading
+from mesh.proxyconfig.server_names import instance_server_name
+from tests.support.external_servers import ExternalCa
+from tests.support.gateway_listeners import browser
+from tests.support.gateways import GatewayMesh
+from tests.support.loopback import loopback_address
+from tests.support.processes import AgentProcess, wait_until
+
+PORT, BACKEND_PORT = 8443, 9443
+RATE_MIN = 1.0
+INSTANCES = 10  # of each service in the case `changes`
+CHANGES = 20
+_INSPECTOR = "envoy.extensions.filters.listener.tls_inspector.v3.TlsInspector"
+
+# wrk sends the URL's host as the server name, so it has to resolve that name to the gateway.
+_RESOLVE = """local resolve = wrk.resolve
+function wrk.resolve(host, service) resolve("%s", service) end
+"""
+
+
+class Bench(NamedTuple):
+    """The running gateways. `backend` is the address of nginx, and `folder` has a wrk script for each gateway."""
+
+    mesh: GatewayMesh
+    peers: tuple[Peer, Peer]
+    backend: str
+    folder: Path
+    trust_domain: str
+
+    def server_name(self, node: str, service: str) -> str:
+        return instance_server_name((node, service), service, "dc1", self.trust_domain)
+
+
+def _requests(**options: str):
+    return partial(requests, port=PORT, connections=32, scheme="https", **options)
+
+
+CASES = {
+    "bodies": Case("bodies of 1 MiB, 32 connections", _requests(path="/large"), RATE_MIN),
+    "keep-alive": Case("small requests, 32 connections", _requests(), RATE_MIN),
+    "close": Case("a connection per request (no target)", _requests(header="Connection: close"), 0.0),
+}
+
+
+def _start_nginx(folder: Path, address: str):
+    certificate = ExternalCa().issue("api.test")
+    (folder / "api.pem").write_text(certificate.chain_pem + certificate.key_pem)
+    command, configuration = nginx_command(folder, address), folder / "nginx.conf"
+    tls = (
+        f"listen {address}:{BACKEND_PORT} ssl; ssl_certificate {folder}/api.pem; ssl_certificate_key {folder}/api.pem;"
+    )
+    configuration.write_text(configuration.read_text().replace("server {", f"server {{ {tls}"))
+    return start_service(command)
+
+
+def _envoy_configuration(address: str, backend: str, server_name: str) -> dict[str, object]:
+    listener = envoy.listener("wan", PORT, envoy.tcp("api", "api"), address=address)
+    listener["filter_chains"][0]["filter_chain_match"] = {"server_names": [server_name]}
+    inspector = {"@type": f"type.googleapis.com/{_INSPECTOR}"}
+    listener["listener_filters"] = [{"name": "envoy.filters.listener.tls_inspector", "typed_config": inspector}]
+    return envoy.configuration([listener], [envoy.cluster("api", BACKEND_PORT, address=backend)])
+
+
+def _native(service: str, address: str) -> dict[str, object]:
+    return {"ID": service, "Service": service, "Address": address, "Port": BACKEND_PORT, "Connect": {"Native": True}}
+
+
+def _register(mesh: GatewayMesh, node: str, service: str, address: str) -> None:
+    mesh.agent.put("/v1/catalog/register", {"Node": node, "Address": address, "Service": _native(service, address)})
+
+
+def _is_routed(address: str, server_name: str) -> bool:
+    try:
+        with socket.create_connection((address, PORT), 20) as sock:
+            browser().wrap_socket(sock, server_hostname=server_name).close()
+    except OSError:
+        return False
+    return True
+
+
+@contextmanager
+def serving() -> Iterator[Bench]:
+    """Run the application and both gateways."""
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        folder.chmod(0o755)  # nginx' worker reads there
+        other = AgentProcess("other", folder, "-dev", "-datacenter=dc2")
+        other.start()
+        stack.callback(other.kill)
+        mesh = stack.enter_context(installed_mesh())
+        other.wait_ready()
+        mesh.command("join", "-wan", other.address)
+        backend, ours, theirs = (loopback_address() for _ in range(3))
+        stack.callback(end, _start_nginx(folder, backend))
+        _register(mesh, "host", "api", backend)
+        mesh.command("gateway", "wan", "-kind", "mesh-gateway", "-address", ours)
+        trust_domain = json.loads(mesh.agent.get("/v1/connect/ca/roots"))["TrustDomain"]
+        name, workers = instance_server_name(("host", "api"), "api", "dc1", trust_domain), mesh.agent.worker_pids()
+        process = envoy.start(_envoy_configuration(theirs, backend, name), folder, workers=len(workers))
+        stack.callback(end, process)
+        peers = (
+            Peer("Mesh", ours, len(workers), tuple(workers), (mesh.agent.running.pid,)),
+            Peer("Envoy", theirs, len(workers), (process.pid,)),
+        )
+        for peer in peers:
+            (folder / f"{peer.name}.lua").write_text(_RESOLVE % peer.address)
+            wait_until(partial(_is_routed, peer.address, name), timeout_s=60.0, why=mesh.agent.log.read_text)
+        yield Bench(mesh, peers, backend, folder, trust_domain)
+
+
+def _run(bench: Bench, case: Case, seconds: float, peer: Peer) -> Result:
+    named = replace(peer, address=bench.server_name("host", "api"))
+    return case.run(named, seconds=seconds, script=bench.folder / f"{peer.name}.lua")
+
+
+def _changes(bench: Bench, services: int) -> str:
+    """Fill the catalog, add one instance at a time, and return the delay and the CPU time of such a change."""
+    mesh, gateway = bench.mesh, bench.peers[0]
+    nodes = [f"n{at}" for at in range(INSTANCES)]
+    mesh.agent.put(
+        "/v1/txn", [{"Node": {"Verb": "set", "Node": {"Node": one, "Address": bench.backend}}} for one in nodes]
+    )
+    for at in range(services):
+        instance = _native(f"s{at}", bench.backend)
+        mesh.agent.put("/v1/txn", [{"Service": {"Verb": "set", "Node": one, "Service": instance}} for one in nodes])
+    wait_until(partial(_is_routed, gateway.address, bench.server_name(nodes[-1], f"s{services - 1}")))
+    delays_s, before_s = [], gateway.processor_s()
+    for at in range(CHANGES):
+        service, started = f"s{at % services}", time.monotonic()
+        _register(mesh, f"new{at}", service, bench.backend)
+        wait_until(partial(_is_routed, gateway.address, bench.server_name(f"new{at}", service)))
+        delays_s.append(time.monotonic() - started)
+    spent_ms = (gateway.processor_s() - before_s) / CHANGES * 1000
+    return (
+        f"a new instance among {services} services with {services * INSTANCES} instances: reached after "
+        f"{statistics.median(delays_s) * 1000:.0f} ms, for {spent_ms:.0f} ms of CPU time in the server and the workers"
+    )
+
+
+def main(arguments=()) -> int:
+    """Run the comparison, and return 0 if the targets are met."""
+    names = (*CASES, "changes")
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"some of {', '.join(names)}; all by default")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=int, default=2)
+    parser.add_argument("--services", type=int, default=500, help="in the case `changes`")
+    options = parser.parse_args(list(arguments))
+    if unknown := set(options.cases) - set(names):
+        parser.error(f"no case {min(unknown)!r}; there are: {', '.join(names)}")
+    envoy.find_envoy()
+    chosen, all_met = options.cases or names, True
+    with serving() as bench:
+        workers = bench.peers[0].workers
+        print(f"Mesh {'compiled' if is_compiled() else 'NOT compiled'}, {workers} workers", file=sys.stderr)
+        print(heading("Envoy"))
+        for case in (CASES[name] for name in chosen if name in CASES):
+            rounds = alternate(bench.peers, partial(_run, bench, case, options.seconds), options.rounds)
+            line, met = compare(case, rounds)
+            print(f"{line}  {'met' if met else 'NOT met'}", flush=True)
+            all_met = all_met and met
+        if "changes" in chosen:
+            print(_changes(bench, options.services))
+    return 0 if all_met else 1
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))
