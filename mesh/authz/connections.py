@@ -34,7 +34,12 @@ def authorize(
     If the deciding intention has L7 permissions, the connection is denied, because those apply only to HTTP requests.
     """
     sources, destinations = (fold(source), wildcard_for(fold(source))), (fold(destination), WILDCARD)
-    matching = [rule for rule in intentions if fold(rule.source) in sources and fold(rule.destination) in destinations]
+    candidates = [rule for rule in intentions if fold(rule.destination) in destinations]
+    matching = [rule for rule in candidates if fold(rule.source) in sources]
+    if not matching and default_allow and WILDCARD not in sources:  # a peer's caller, as in `with_peers`
+        local = (rule for rule in candidates if rule.source == WILDCARD)
+        restrictions = [rule for rule in local if rule.permissions or rule.action != "allow"]
+        matching = [rule for rule in restrictions if not rule.audit] or restrictions
     if not matching:
         return Decision(default_allow, DEFAULT_BY_ACLS)
     rule = max(matching, key=lambda one: (one.precedence, one.action != "allow"))  # on a tie, deny wins

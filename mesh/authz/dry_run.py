@@ -13,9 +13,10 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.authz.observed import OVERFLOW_PATH, Edge, ObservedListener
+from mesh.authz.peers import with_peers
 from mesh.authz.policy import Policy, Verdict
 from mesh.authz.rules import SourceRule, source_rules
-from mesh.model.intention import WILDCARD, Intention, wildcard_for
+from mesh.model.intention import WILDCARD, Intention, split_source, wildcard_for
 from mesh.names import fold
 
 Outcome = Literal["allow", "deny", "audit", "depends"]
@@ -106,6 +107,8 @@ class _Side:
         )
         if enforce:
             self._rules, audit = tuple(replace(rule, audit=False) for rule in self._rules), False
+        peers = {split_source(edge.source)[0] for edge in listener.edges} - {""}  # assume that it is exported to them
+        self._rules = with_peers(self._rules, peers, default_allow=default_allow)
         self._audit = audit
         self._http = listener.http
         self._policy = Policy(

@@ -19,14 +19,15 @@ def peer_caller(peer: str, service: str) -> ServiceRef:
 def with_peers(rules: Sequence[SourceRule], peers: Collection[str], *, default_allow: bool) -> tuple[SourceRule, ...]:
     """Return a service's rules, given the peers to which it is exported. The intentions of other peers are left out.
 
-    A caller from one of `peers` that no intention names gets the default policy. A local `*` never allows it, but
-    denies it unless it allows every local call.
+    A caller from one of `peers` that no intention names gets the default policy. A local `*` never allows it, and
+    any local `*` that restricts calls denies it.
     """
     kept = tuple(rule for rule in rules if split_source(rule.source)[0] in ("", *peers))
-    local = next((rule for rule in rules if rule.source == WILDCARD and not rule.policies), None)
+    restrictions = (rule for rule in rules if rule.source == WILDCARD and rule.action != "allow" and not rule.policies)
+    local = min(restrictions, key=lambda rule: rule.audit, default=None)
     action: Literal["allow", "deny"] = "allow" if default_allow else "deny"
     audit, precedence = False, DEFAULT_PRECEDENCE
-    if default_allow and local is not None and local.action != "allow":
+    if default_allow and local is not None:
         action, audit, precedence = "deny", local.audit, local.precedence
     fallbacks = (SourceRule(peer_source(peer, WILDCARD), action, (), audit, precedence) for peer in sorted(peers))
     return (*kept, *fallbacks)

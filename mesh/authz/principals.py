@@ -2,7 +2,7 @@
 
 import msgspec
 
-from mesh.model.intention import WILDCARD
+from mesh.model.intention import WILDCARD, split_source
 from mesh.model.workload_identity import DEFAULT_NAMESPACE, UNVERIFIED, account_of
 from mesh.names import ServiceRef, split_qualified_name
 
@@ -11,12 +11,13 @@ class Principal(msgspec.Struct, frozen=True, omit_defaults=True):
     """One value of `principals`, `namespaces` or `serviceAccounts`.
 
     Each field is a lower-case pattern: `abc`, `abc*`, `*abc` or `*`. Only a value in the form of Mesh's SPIFFE IDs
-    restricts `service`.
+    restricts `service`. `is_local` limits a value that matches every name to the callers that are not from a peer.
     """
 
     namespace: str = WILDCARD
     account: str = WILDCARD
     service: str = WILDCARD
+    is_local: bool = False
 
     @property
     def name(self) -> str:
@@ -28,8 +29,10 @@ class Principal(msgspec.Struct, frozen=True, omit_defaults=True):
 
         If the certificate states no verified namespace, a value with one name matches that service in every namespace.
         For other values, a caller that declares nothing is in `default`. The result is `if_unknown` if it depends on a
-        namespace that could not be verified.
+        namespace that could not be verified. A peer chooses its own names, so only `*` surely matches its callers.
         """
+        if split_source(caller.name)[0] and (self.is_local or not (if_unknown or self == Principal())):
+            return False
         if not _matches(self.service, caller.name):
             return False
         if not any(_matches(self.account, one) for one in (account_of(caller), caller.service_account or caller.name)):

@@ -35,7 +35,8 @@ def read_principal(text: str) -> Principal:
         return Principal(WILDCARD if namespace == DEFAULT_NAMESPACE else namespace, service=name)
     if prefix := _PREFIX.fullmatch(fold(text)):
         partial, namespace, account = prefix.groups("")
-        return Principal(namespace or f"{partial}*", f"{account}*")
+        found = Principal(namespace or f"{partial}*", f"{account}*")
+        return Principal(is_local=True) if found == Principal() else found
     if suffix := _SUFFIX.fullmatch(fold(text)):
         return Principal(account=suffix[2] if suffix[1] else suffix[0])
     raise ValueError(

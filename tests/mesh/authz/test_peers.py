@@ -2,7 +2,9 @@
 
 import pytest
 
-from mesh.authz import Policy
+from mesh.authz import Policy, authorize
+from mesh.authz.dry_run import judge
+from mesh.authz.observed import Edge, ObservedListener
 from mesh.authz.peers import peer_caller, with_peers
 from mesh.authz.rules import source_rules
 from mesh.model.command import ConfigEntrySet, FormatsBegin
@@ -28,6 +30,7 @@ EAST_WEB = peer_caller("east", "web")
         ([], True, True),
         ([("web", "api", "allow"), ("*", "api", "allow")], False, False),
         ([("*", "*", "deny")], True, False),
+        ([("*", "*", "deny"), ("*", "api", "allow")], True, False),
         ([("web", "api", "deny")], True, True),
         ([("peer:west/web", "api", "allow"), ("peer:west/*", "api", "allow")], False, False),
         ([("*", "api", "deny"), ("peer:east/web", "*", "allow")], False, True),
@@ -37,6 +40,17 @@ EAST_WEB = peer_caller("east", "web")
 )
 def test_a_peers_caller_is_decided_by_that_peers_intentions(intentions, default_allow, allowed):
     assert is_allowed(EAST_WEB, *intentions, exported_to=("east", "west"), default_allow=default_allow) is allowed
+    rules = [Intention(*one) for one in intentions]
+    assert authorize(rules, source=EAST_WEB.name, destination="api", default_allow=default_allow).allowed is allowed
+
+
+@pytest.mark.parametrize(
+    ("source", "change"), [("peer:east/web", "cut"), ("peer:east/*", "cut"), ("*", "cut"), ("web", "none")]
+)
+def test_a_dry_run_reports_the_peers_calls_that_a_deny_would_cut(source, change):
+    listener = ObservedListener("api", http=False, observed_s=60.0, edges=(Edge(EAST_WEB.name, "", "", 10, 0),))
+    (judged,) = judge([listener], [], [Intention(source, "api", "deny")], default_allow=True)
+    assert (judged.now, judged.change) == ("allow", change)
 
 
 def test_nothing_allows_a_peer_to_which_the_service_is_not_exported():

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from mesh.authz import Policy, SourceRule
 from mesh.authz.observed import EdgeTable, ObservedListener, merged
+from mesh.authz.peers import with_peers
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef
 from mesh.resources.document import Document, document_of, entry_of
@@ -29,10 +30,11 @@ def entry(action, **source):
     return entry_of(Document("AuthorizationPolicy", "one", spec=spec))
 
 
-def allowed(stored):
+def allowed(stored, exported_to=()):
     policy, problem = stored_policy(document_of(stored))
     assert not problem
-    compiled = Policy(with_policies((), [policy], default_allow=True), default_allow=True, service="api")
+    rules = with_peers(with_policies((), [policy], default_allow=True), exported_to, default_allow=True)
+    compiled = Policy(rules, default_allow=True, service="api")
     return " ".join(name for name, caller in CALLERS.items() if compiled.connection(caller).allowed)
 
 
@@ -40,10 +42,16 @@ def allowed(stored):
     ("action", "source", "expected"),
     [
         ("ALLOW", {"principals": [WEB]}, "prod undeclared unverified"),
-        ("DENY", {"principals": [WEB]}, "dev account"),
+        ("DENY", {"principals": [WEB]}, "dev account peer"),
         ("ALLOW", {"principals": [WEB], "namespaces": ["prod"]}, "prod"),
         ("ALLOW", {"serviceAccounts": ["prod/frontend"]}, "account"),
         ("ALLOW", {"principals": ["cluster.local/ns/prod/*"]}, "prod account"),
+        ("ALLOW", {"principals": ["*"]}, "prod dev undeclared unverified account peer"),
+        ("ALLOW", {"principals": ["*eb"]}, "prod dev undeclared unverified"),
+        ("ALLOW", {"principals": ["cluster.local/*"]}, "prod dev undeclared unverified account"),
+        ("DENY", {"notPrincipals": ["cluster.local/ns/*"]}, "prod dev undeclared unverified account"),
+        ("DENY", {"notPrincipals": ["*eb"]}, "prod dev undeclared unverified"),
+        ("ALLOW", {"notPrincipals": ["cluster.local/*"]}, "peer"),
         ("ALLOW", {"namespaces": ["default"]}, "undeclared"),
         ("ALLOW", {"notNamespaces": ["dev"]}, "prod undeclared account"),
         ("DENY", {"namespaces": ["dev"]}, "prod undeclared account"),
@@ -53,7 +61,7 @@ def allowed(stored):
     ],
 )
 def test_a_caller_matches_by_what_its_certificate_proves(action, source, expected):
-    assert allowed(entry(action, **source)) == expected
+    assert allowed(entry(action, **source), ("partner",)) == expected
 
 
 @pytest.mark.parametrize(
