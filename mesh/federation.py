@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
+from mesh.ca.authority import trust_domain
 from mesh.model.formats import knows
 
 IMPORTS_FORMAT = "RemoteClusterSet"
@@ -16,13 +17,18 @@ class RemoteServer(Protocol):
     @property
     def alive(self) -> bool: ...
     @property
+    def left(self) -> bool: ...
+    @property
     def formats(self) -> int: ...
     @property
     def cluster_id(self) -> str: ...
 
 
-def import_problem(servers: Sequence[RemoteServer]) -> str:
-    """Return why nothing may be imported from the datacenter with these servers, or "" if it may."""
+def import_problem(servers: Sequence[RemoteServer], trusted: str = "") -> str:
+    """Return why nothing may be imported from the datacenter with these servers, or "" if it may.
+
+    `trusted` is its stored trust domain. Another cluster gets its name only after the trusted one's servers have left.
+    """
     alive = sorted((one for one in servers if one.alive), key=lambda one: one.name)
     if not alive:
         return "none of its servers is reachable"
@@ -30,6 +36,12 @@ def import_problem(servers: Sequence[RemoteServer]) -> str:
     if len(clusters) > 1:
         first, second, *_ = sorted(clusters.values())
         return f"the servers {first} and {second} belong to different clusters; give each datacenter its own name"
+    former = [one for one in servers if one.cluster_id and trust_domain(one.cluster_id) == trusted and not one.left]
+    if former and clusters and former[0].cluster_id not in clusters:
+        return (
+            f"its server {min(clusters.values())} belongs to another cluster than the unreachable {former[0].name}; "
+            "give each datacenter its own name, or remove the former servers with `mesh force-leave -wan`"
+        )
     older = [one.name for one in alive if not knows(one.formats, IMPORTS_FORMAT)]
     if older:
         return f"its server {older[0]} runs an earlier release, which cannot serve calls between datacenters"

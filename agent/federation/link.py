@@ -95,7 +95,7 @@ class Link:
         return answer
 
     def _require_servers(self) -> None:
-        if problem := import_problem(self._federation.servers(self._origin.datacenter)):
+        if problem := import_problem(self._federation.servers(self._origin.datacenter), self._cluster.trust_domain):
             raise DatacenterAway(problem)
 
     async def _follow_roots(self) -> None:

@@ -8,8 +8,8 @@ from mesh.federation import import_problem
 from mesh.model.formats import LEVEL
 
 
-def server(name, *, alive=True, formats=LEVEL, cluster_id="a"):
-    return SimpleNamespace(name=name, alive=alive, formats=formats, cluster_id=cluster_id)
+def server(name, *, alive=True, left=False, formats=LEVEL, cluster_id="a"):
+    return SimpleNamespace(name=name, alive=alive, left=left, formats=formats, cluster_id=cluster_id)
 
 
 @pytest.mark.parametrize(
@@ -28,3 +28,10 @@ def test_nothing_is_imported_from_such_servers(servers, problem):
 def test_dead_and_new_servers_do_not_stop_the_import():
     dead = server("old", alive=False, formats=27, cluster_id="b")
     assert import_problem((server("one"), server("new", cluster_id=""), dead)) == ""
+
+
+def test_another_cluster_takes_over_a_name_only_after_the_trusted_one_has_left():
+    other = server("two", cluster_id="b")
+    assert "force-leave" in import_problem((server("one", alive=False), other), "a.consul")
+    assert import_problem((server("one", alive=False), other), "b.consul") == ""
+    assert import_problem((server("one", alive=False, left=True), other), "a.consul") == ""
