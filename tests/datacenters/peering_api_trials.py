@@ -61,6 +61,7 @@ def test_two_clusters_peer_through_the_command_line(agents):
     wait_until(lambda: read(west, "east")["State"] == read(east, "west")["State"] == "ACTIVE")
     assert mesh(east, "peering", "exported-services", "-name=west") == "api\n"
     assert json.loads(east.get("/v1/internal/ui/exported-services?peer=west")) == [{"Name": "api"}]
+    assert json.loads(east.get("/v1/internal/ui/exported-services?peer=west&token=anonymous")) == []
     assert mesh(east, "peering", "list").splitlines()[1].split() == ["west", "ACTIVE", "0", "1", "team=a"]
     wait_until(lambda: "Last Heartbeat:" in mesh(west, "peering", "read", "-name=east"))
 

@@ -209,7 +209,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/internal/ui/service-topology/:service"): _here("service", "read", ":service"),
     ("GET", "/v1/internal/ui/gateway-services-nodes/:gateway"): _here("service", "read", ":gateway"),
     ("GET", "/v1/internal/ui/gateway-intentions/:gateway"): _here("service", "read", ":gateway"),
-    ("GET", "/v1/internal/ui/exported-services"): _servers("peering", "read"),
+    ("GET", "/v1/internal/ui/exported-services"): _rows("peering"),
     ("GET", "/v1/internal/ui/catalog-overview"): _here("operator", "read"),
     ("GET", "/v1/internal/ui/metrics-proxy/:path"): ANYBODY,  # not supported
     ("GET", "/v1/internal/federation-states"): ANYBODY,

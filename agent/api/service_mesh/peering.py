@@ -11,11 +11,21 @@ from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import rfc3339
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, Route, json_response
 from agent.parsing.strict_json import Fields
+from agent.rpc.failures import is_unknown_to_server
 from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
 from agent.state.backends.asking import Datacenter
-from mesh.errors import InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, Refused, Unreachable
+from mesh.errors import (
+    InvalidRequest,
+    MeshError,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    PermissionDenied,
+    Refused,
+    Unreachable,
+)
 from mesh.model.peering import PeeringReport, PeeringState, peering_server_name
-from mesh.model.query import ListPeerings
+from mesh.model.query import ListPeerings, ReadMeta
 
 TIMES_WAIT_S: Final = 2.0  # only the leader knows the times, and a stale read must work without it
 _TOKEN_FIELDS: Final = ("PeerName", "Partition", "Meta", "ServerExternalAddresses")
@@ -150,7 +160,14 @@ class PeeringApi(StateFamily):
     async def _exported(self, request: ApiRequest) -> ApiResponse:
         if not (name := request.params.get("peer")):
             raise Refused("must provide PeerName")
-        answer = await self._backend(request).read(ListPeerings(name), options := request.read_options())
+        options = request.read_options()
+        try:
+            answer = await self._backend(request).read(ListPeerings(name), options)
+        except MeshError as error:  # as in Consul and in earlier releases, any token may ask
+            is_denied = isinstance(error, PermissionDenied)
+            if not is_denied and not is_unknown_to_server(error):
+                raise
+            return ReadResult(ReadMeta(1, is_less=is_denied), options).response([])
         names = (service for report in answer.value for service in report.exported)
         return ReadResult(answer.meta, options).response([{"Name": service} for service in names])
 
