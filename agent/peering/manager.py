@@ -23,7 +23,7 @@ from mesh.errors import InvalidRequest, MeshError, NoLeader, ProtocolError, Refu
 from mesh.model.command import PeeringDelete, PeeringSet
 from mesh.model.peering import Peering, is_peer_name, peering_server_name
 from mesh.peering.exporter import public_addresses, uses_gateways
-from mesh.peering.lifecycle import stored, with_token
+from mesh.peering.lifecycle import disabled, stored, with_token
 from mesh.peering.messages import ADDRESSES_MAX, VERSION, Greeting, Introduction, Open
 from mesh.peering.token import Remote, Token, encode_token
 from mesh.peering.validation import address_problem
@@ -60,6 +60,8 @@ class PeeringManager:
     async def run(self) -> None:
         """Keep the streams of all peerings open until cancelled. Call this while this server leads."""
         if not self.context.config.peering_enabled:
+            for name in list(self.context.store.peerings.rows):
+                await self._retrying(partial(disabled, self.context.store, name))
             return
         try:
             async with trio.open_nursery() as nursery:

@@ -17,7 +17,7 @@ from mesh.model.command import PeeringSet
 from mesh.model.peering import Peering
 from mesh.peering.exporter import Exporter
 from mesh.peering.importer import Importer
-from mesh.peering.link import CLUSTER_COST, Budget, Link
+from mesh.peering.link import BUNDLE_COST, CLUSTER_COST, Budget, Link
 from mesh.peering.messages import UPDATE_BYTES_MAX, Close, ClusterUpdate, Update
 from mesh.peering.validation import printable_reason
 from mesh.state.watch import WatchKey
@@ -132,7 +132,10 @@ class Stream:
     async def _commit(self, update: Update) -> int:
         """Store an update, and return its cost in bytes."""
         if isinstance(update, ClusterUpdate):
-            return CLUSTER_COST if await self._context.change(lambda: self._cluster_command(update)) else 0
+            former = self._stored_roots()
+            if not await self._context.change(lambda: self._cluster_command(update)):
+                return 0
+            return CLUSTER_COST if self._stored_roots() == former else BUNDLE_COST
         cost = 0
         for command in self.importer.commands(update):
             if self._ending:
@@ -140,6 +143,10 @@ class Stream:
             cost += len(encode(command))
             await self._context.commit(command)
         return cost
+
+    def _stored_roots(self) -> tuple[str, ...]:
+        cluster = self._context.store.remotes.clusters.get(self._peering.origin)
+        return () if cluster is None else cluster.roots_pem
 
     def _cluster_command(self, update: ClusterUpdate) -> PeeringSet | None:
         peering = self._context.current(self._peering)

@@ -18,6 +18,7 @@ from mesh.model.scopes import service_scopes
 from mesh.names import SERVICE_NAME_BYTES_MAX, fold
 from mesh.peering.messages import (
     ADDRESSES_MAX,
+    BUNDLE_BYTES_MAX,
     GATEWAYS_MAX,
     ROOTS_MAX,
     UPDATE_BYTES_MAX,
@@ -145,6 +146,8 @@ class Exporter:
         store, former = self._store, self._cluster
         roots = sorted(store.roots.rows, key=lambda root: (not root.active, -root.rotated_out_s))[:ROOTS_MAX]
         pems = tuple(root.root_cert_pem for root in roots)
+        while len(pems) > 1 and sum(map(len, pems)) > BUNDLE_BYTES_MAX:
+            pems = pems[:-1]
         self._cluster = ClusterUpdate(pems, wan_gateways(store), public_addresses(store, self._servers))
         if former is not None and bool(former.gateways) != bool(self._cluster.gateways):
             self._outdated.update(dict.fromkeys(self._sent))

@@ -4,6 +4,7 @@ A malformed update, or one that exceeds a limit, ends the stream. A single inval
 skipped and reported, because a well-behaved peer can have such registrations too.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -41,6 +42,7 @@ from mesh.state.store import Store
 from mesh.wire import encode
 
 ROW_BYTES: Final = 1024  # an instance counts toward the limit once, or in proportion to its size if it is larger
+SERVICE_INSTANCES_MAX: Final = 32_768  # agents read a service as one result, which may have 64 MiB
 SKIPPED_MAX: Final = 100  # remembered reasons
 CHECK_NAME: Final = "overall-check"  # as in Consul
 
@@ -56,6 +58,7 @@ class Importer:
         self._datacenter = peering.datacenter
         self._allows_loopback = allows_loopback
         self._bytes = 0
+        self._service_bytes: Counter[str] = Counter()  # by case-folded name
         self._has_cluster = False
         self._carried: dict[str, set[InstanceKey]] | None = {}  # by this stream; None once the rest is deleted
         self._skipped: dict[tuple[str, InstanceKey], str] = {}
@@ -69,10 +72,10 @@ class Importer:
 
     def measure(self) -> Sliced[None]:
         """Add up the sizes of the stored imports. Run this first."""
-        for _, instances in list(self._store.remotes.services.get(self._origin, {}).values()):
+        for service, instances in list(self._store.remotes.services.get(self._origin, {}).values()):
             rows = list(instances.values())
             for start in range(0, len(rows), UPDATE_ROWS_MAX):
-                self._bytes += _size(rows[start : start + UPDATE_ROWS_MAX])
+                self._count(service.name, _size(rows[start : start + UPDATE_ROWS_MAX]))
                 yield
 
     def cluster_command(self, peering: Peering, update: ClusterUpdate) -> PeeringSet | None:
@@ -172,25 +175,34 @@ class Importer:
                 found.append(replace(change, upserts=upserts, removals=removals))
         return found
 
-    def _growth(self, changes: Iterable[ImportChange]) -> tuple[int, int]:
-        """Return the number of services and of bytes that effective changes add."""
-        services = size = 0
-        for change in changes:
-            service, rows = self._store.remotes.imported(self._origin, change.service)
-            replaced = rows if change.is_removed else (*change.removals, *map(instance_key, change.upserts))
-            services += (not change.is_removed) - (service is not None)
-            size += _size(change.upserts) - _size(rows[key] for key in replaced if key in rows)
-        return services, size
+    def _growth(self, change: ImportChange) -> tuple[int, int]:
+        """Return the number of services and of bytes that an effective change adds."""
+        service, rows = self._store.remotes.imported(self._origin, change.service)
+        replaced = rows if change.is_removed else (*change.removals, *map(instance_key, change.upserts))
+        size = _size(change.upserts) - _size(rows[key] for key in replaced if key in rows)
+        return (not change.is_removed) - (service is not None), size
+
+    def _count(self, service: str, size: int) -> None:
+        self._bytes += size
+        self._service_bytes[fold(service)] += size
+        if not self._service_bytes[fold(service)]:
+            del self._service_bytes[fold(service)]
 
     def _excess(self, changes: Sequence[ImportChange]) -> str:
-        services, size = self._growth(changes)
+        services = size = 0
+        for change in changes:
+            added, grown = self._growth(change)
+            services, size = services + added, size + grown
+            if self._service_bytes[fold(change.service)] + grown > SERVICE_INSTANCES_MAX * ROW_BYTES:
+                return f"{SERVICE_INSTANCES_MAX} instances of one service"
         if len(self._store.remotes.services.get(self._origin, ())) + services > IMPORTED_SERVICES_MAX:
             return f"{IMPORTED_SERVICES_MAX} services"
         return f"{IMPORTED_INSTANCES_MAX} instances" if self._bytes + size > IMPORTED_INSTANCES_MAX * ROW_BYTES else ""
 
     def _batches(self, changes: Sequence[ImportChange]) -> Iterator[ImportsApply]:
         for command in batches(self._origin, changes):
-            self._bytes += self._growth(command.changes)[1]
+            for change in command.changes:
+                self._count(change.service, self._growth(change)[1])
             yield command
 
     def _sweep(self) -> Iterator[ImportsApply]:

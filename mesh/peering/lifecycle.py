@@ -94,6 +94,16 @@ def with_state(store: Store, peering: Peering, state: PeeringState, problem: str
     return stored(store, replace(peering, state=state, problem=problem))
 
 
+def disabled(store: Store, name: str) -> PeeringSet | None:
+    """Stop trusting a peer, or return None if it is not trusted. Its next stream delivers the trust bundle again."""
+    peering, cluster = store.peerings.rows.get(name), store.remotes.clusters.get(Origin(peer=name))
+    if peering is None or cluster is None or not cluster.roots_pem:
+        return None
+    problem = "peering.enabled is false on the leader"
+    command = stored(store, replace(peering, state="FAILING", problem=problem))
+    return replace(command, cluster=replace(cluster, roots_pem=(), problem=problem))
+
+
 def _reusable(store: Store, name: str, *, is_dialer: bool) -> Peering | None:
     """Return the peering that a new token continues, or None if it starts a new one."""
     former = store.peerings.rows.get(name)

@@ -31,7 +31,8 @@ HEARTBEATS_MAX: Final = 64  # that a peer may send for each of ours; they arrive
 BUDGET_BYTES_PER_S: Final = 512 * 1024
 BUDGET_BYTES_MAX: Final = 32 * 1024 * 1024
 UPDATE_COST_MIN: Final = 64 * 1024
-CLUSTER_COST: Final = 512 * 1024  # a new trust bundle or gateway reaches every agent
+CLUSTER_COST: Final = 512 * 1024  # a new gateway reaches every agent
+BUNDLE_COST: Final = 4 * 1024 * 1024  # for new roots every proxy replaces its TLS contexts and idle connections
 STREAM_COST: Final = 1024 * 1024  # for a new stream both sides read all that they share
 
 

@@ -25,6 +25,7 @@ SMALL_BYTES_MAX: Final = 2048  # of a message that is not an update
 UPDATE_BYTES_MAX: Final = 512 * 1024
 UPDATE_ROWS_MAX: Final = 250  # of services, and of instances, in one update
 ROOTS_MAX: Final = 32
+BUNDLE_BYTES_MAX: Final = 32 * 1024  # every proxy's configuration has a copy; 16 roots with RSA 4096 fit
 GATEWAYS_MAX: Final = 64
 ADDRESSES_MAX: Final = 16
 

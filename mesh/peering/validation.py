@@ -13,7 +13,7 @@ from mesh.ca.svid import check_issuer
 from mesh.errors import InvalidIdentity, ProtocolError
 from mesh.model.ports import PORT_PROTOCOLS, PORTS_MAX
 from mesh.names import SERVICE_NAME_BYTES_MAX, is_certified_name, is_datacenter_name, is_node_name
-from mesh.peering.messages import ROOTS_MAX, Instance
+from mesh.peering.messages import BUNDLE_BYTES_MAX, ROOTS_MAX, Instance
 from mesh.wire import encode
 
 ROOT_BYTES_MAX: Final = 8 * 1024
@@ -70,6 +70,8 @@ def checked_roots(roots_pem: Sequence[str]) -> tuple[str, ...]:
     """Return a trust bundle in canonical PEM. Raise ProtocolError unless each item is a usable CA certificate."""
     if not 0 < len(roots_pem) <= ROOTS_MAX or any(len(pem) > ROOT_BYTES_MAX for pem in roots_pem):
         raise ProtocolError(f"a trust bundle must have 1 to {ROOTS_MAX} roots of at most {ROOT_BYTES_MAX} bytes")
+    if sum(map(len, roots_pem)) > BUNDLE_BYTES_MAX:
+        raise ProtocolError(f"the roots of a trust bundle may have at most {BUNDLE_BYTES_MAX} bytes in all")
     roots = []
     try:
         with parsing("it is malformed or not self-signed", InvalidIdentity), any_serial_number():

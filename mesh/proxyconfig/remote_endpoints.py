@@ -110,7 +110,9 @@ class RemoteGroup:
         own = replace(
             own, id=remote_label(own.id, group.origin), spiffe_id=self.spiffe_id, weight=min(own.weight, WEIGHT_MAX)
         )
-        if not group.is_peer:
+        if group.is_peer:  # a peer's metadata could fill the message that configures the workers
+            own = replace(own, metadata=())
+        else:
             own = replace(own, locality=own.locality or group.elsewhere)
         if self.gateways is None:
             address = ip_address(row.service.address or row.node.address)  # imported rows have WAN addresses

@@ -68,6 +68,22 @@ async def test_a_peering_from_its_token_to_its_deletion():
         assert east.cluster.store.remotes.clusters == west.cluster.store.remotes.clusters == {}
 
 
+async def test_no_peer_is_trusted_while_peering_is_disabled(tmp_path):
+    def status(server):
+        cluster = server.cluster.store.remotes.clusters.get(Origin(peer="west"))
+        return state(server, "west"), bool(cluster and cluster.roots_pem)
+
+    async with world(expect=1) as one, world(expect=1) as other:
+        east, west = await start_cluster(one, "east", data_dir=tmp_path), await start_cluster(other, "west")
+        await peer(west, east)
+        await until(lambda: state(east, "west") == "ACTIVE")
+        for is_enabled, expected in ((False, "FAILING"), (True, "ACTIVE")):
+            await east.kill()
+            del one.agents["east0"]
+            east = await start_cluster(one, "east", data_dir=tmp_path, peering_enabled=is_enabled)
+            await until(lambda: status(east) == (expected, is_enabled))  # noqa: B023
+
+
 async def test_a_cluster_with_the_longest_datacenter_name_can_be_dialed():
     async with world(expect=1) as one, world(expect=1) as other:
         east, west = await start_cluster(one, "e" * 64), await start_cluster(other, "west")

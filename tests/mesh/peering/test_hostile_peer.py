@@ -4,10 +4,12 @@ import contextlib
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from mesh.ca.rotation import cross_signed
 from mesh.errors import LimitExceeded, ProtocolError, Unreachable
 from mesh.model.catalog import ServicePort
+from mesh.model.command import CaRootsSet
 from mesh.model.remotes import GatewayAddress
 from mesh.peering import importer
 from mesh.peering.link import BUDGET_BYTES_MAX, BUDGET_BYTES_PER_S, UPDATE_COST_MIN, WINDOW, Budget, Link, Timing
@@ -131,6 +133,31 @@ def test_the_limits_hold_across_streams_but_old_imports_make_room(pair, monkeypa
     with pytest.raises(LimitExceeded, match="2 services"):
         pair.deliver(ServicesUpdate((ServiceChange("x"), ServiceChange("y"))))
     assert len(pair.imports()["second"]) == 20
+
+
+def test_one_service_stays_small_enough_for_agents_to_read(pair, monkeypatch):
+    monkeypatch.setattr(importer, "SERVICE_INSTANCES_MAX", 30)
+    pair.deliver(update_of("db", *instances("a", 20)))
+    for prefix in "ab":  # the instances of the former stream make room
+        pair.reconnect()
+        pair.deliver(pair.east.exporter.next_update())
+        pair.deliver(update_of("db", *instances("a", 20)))
+        pair.deliver(update_of("api", *instances(prefix, 20)))
+    with pytest.raises(LimitExceeded, match="30 instances of one service"):
+        pair.deliver(update_of("API", *instances("c", 20)))
+    assert [len(rows) for rows in pair.imports().values()] == [20, 20]
+
+
+def test_a_trust_bundle_is_limited_as_a_whole(pair):
+    root = pair.east.root
+    with pytest.raises(ProtocolError, match="in all"):
+        pair.deliver(ClusterUpdate((root.root_cert_pem + "\n" * 7000,) * 5))
+    former = (
+        replace(root, root_id=f"{n}", active=False, root_cert_pem=root.root_cert_pem + "\n" * 7000) for n in "abcde"
+    )
+    pair.east.write(CaRootsSet(root.external_trust_domain, (*former, root), cas_index=pair.east.index))
+    pair.sync()
+    assert pair.west.store.remotes.clusters[pair.origin].roots_pem == (root.root_cert_pem,)
 
 
 def test_a_flood_of_updates_is_slowed_down_even_if_the_peer_reconnects():

@@ -29,6 +29,14 @@ def test_roots_that_could_break_local_handshakes_are_left_out():
     assert "a CA root of peer east is not trusted" in warnings[0]
 
 
+def test_a_peer_cannot_displace_the_root_of_another_peer():
+    remotes = [
+        RemoteCluster(Origin(peer="a"), "dc1", "a", (with_another_key(PEM),)),
+        RemoteCluster(Origin(peer="b"), "dc1", "b", (PEM,)),
+    ]
+    assert [one.roots_pem for one in remote_bundles(remotes, "dc1", ROOTS, [])] == [(), (PEM,)]
+
+
 def test_a_peer_cannot_stand_for_this_cluster_or_for_a_datacenter():
     remotes = [
         RemoteCluster(Origin(peer="us"), "dc1", OWN.trust_domain, (PEM,)),
