@@ -21,6 +21,7 @@ from mesh.jwt.rules import KeySource, Provider
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.intention import Intention
+from mesh.model.remotes import RemoteCluster
 from mesh.names import ServiceRef
 from mesh.proxy.sidecar_config import InboundListener
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
@@ -62,6 +63,7 @@ class InboundSidecar:
         intentions: Sequence[Intention],
         default_allow: bool,
         port_name: str = "",
+        remotes: tuple[RemoteCluster, ...] = (),
     ) -> None:
         if registered is None or registered.kind == TERMINATING_KIND:  # that gateway applies the service's settings
             registered = Service(service, service, port=_ANY_PORT)
@@ -77,6 +79,7 @@ class InboundSidecar:
             intentions=tuple(intentions),
             config=config,
             upstreams={},
+            remotes=remotes,
         )
         self._rendered = self._render(self._facts)
 

@@ -14,15 +14,19 @@ from mesh.http.head import RequestHead
 from mesh.jwt.rules import KeySource
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.destinations import remote_label
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.query import ReadOptions
+from mesh.model.remotes import Origin
 from mesh.names import ServiceRef, fold
+from mesh.proxy.sidecar_config import VIA
 from mesh.proxyconfig.endpoints import endpoint_id
 from mesh.resources.names import labels_of
 from mesh.state import validation
 
 ARRIVALS_MAX = 16  # the distinct sidecars and requests that one explanation authorizes; each may fetch JWT keys
 UNKNOWN_STATUS = 0  # of a decision that the token may not see, or that is beyond ARRIVALS_MAX
+_LOCAL = Origin()
 
 
 class Arrival(NamedTuple):
@@ -77,17 +81,38 @@ class Arrivals:
         from_http: bool,
         fetchable: Container[KeySource],
     ) -> None:
-        self._caller, self._located, self._config, self._intentions = caller, located, config, intentions
+        self.caller, self._located, self._config, self._intentions = caller, located, config, intentions
         self._default_allow, self.from_http, self._fetchable = default_allow, from_http, fetchable
         self._budget = ARRIVALS_MAX
 
-    async def at_instances(self, share: Share, services: Iterable[str]) -> dict[str, Arrival]:
-        """Return the decisions by endpoint ID, for the target's endpoints among the instances of these services."""
-        rows = {endpoint_id(row): (name, row) for name in services for row in self._located.instances[name]}
+    def in_cluster(
+        self, located: Located, config: EffectiveConfig, intentions: Intentions, *, default_allow: bool
+    ) -> "Arrivals":
+        """Return the decisions on the same request in another cluster. That cluster adds no sources of JWT keys."""
+        return Arrivals(
+            self.caller,
+            located,
+            config,
+            intentions,
+            default_allow=default_allow,
+            from_http=self.from_http,
+            fetchable=self._fetchable,
+        )
+
+    async def at_instances(self, share: Share, services: Iterable[str], origin: Origin = _LOCAL) -> dict[str, Arrival]:
+        """Return the decisions by endpoint ID, for the target's endpoints among the instances of these services.
+
+        `origin` is the caller's name for the cluster of these instances.
+        """
+        instances = ((name, row) for name in services for row in self._located.instances[name])
+        rows = {remote_label(endpoint_id(row), origin): (name, row) for name, row in instances}
         by_settings: dict[object, Arrival] = {}
         found = {}
         for endpoint in sorted(share.target.endpoints, key=lambda one: (not one.healthy, one.priority)):
-            service, row = rows[endpoint.id]
+            found_row = rows.get(endpoint.id.partition(VIA)[0] if origin else endpoint.id)
+            if found_row is None:
+                continue
+            service, row = found_row
             key = service, _settings(service, row)
             if key not in by_settings and self._budget:
                 self._budget -= 1
@@ -106,10 +131,11 @@ class Arrivals:
             intentions=intentions or (),
             default_allow=self._default_allow,
             port_name=port_name,
+            remotes=self._located.remotes.clusters,
         )
         if intentions is None:
             return Arrival(sidecar.protocol, undisclosed(service))
-        admission, path = await sidecar.decide(self._caller, head, self._fetchable)
+        admission, path = await sidecar.decide(self.caller, head, self._fetchable)
         if admission.status == 403 and self.from_http and sidecar.protocol != "http":
             admission = Admission(503, admission.by, admission.reason).with_remark("the connection is closed")
         policies = self._config.policies
@@ -123,6 +149,7 @@ class Arrivals:
 def strictest(arrivals: Sequence[tuple[str, Arrival]]) -> Arrival:
     """Return the first denial among decisions by endpoint ID. It names its instance if others allow the request."""
     denials = [(name, one) for name, one in arrivals if one.admission.status != 200]
+    denials.sort(key=lambda pair: pair[1].admission.status == UNKNOWN_STATUS)
     name, first = (denials or arrivals)[0]
     if len(denials) in (0, len(arrivals)):
         return first

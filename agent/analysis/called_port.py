@@ -1,36 +1,27 @@
 """The port that an explained request goes to, and the listener that the caller's sidecar has for it."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
+
+from msgspec.structs import replace
 
 from mesh.model.catalog import Upstream
 from mesh.model.check import ServiceHealth
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.destinations import implied_upstream, upstream_label
 from mesh.names import fold
-from mesh.proxyconfig.external import Egress
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender
-from mesh.traffic.chain import Chain
 from mesh.traffic.ports import Port
 
 
 class CalledPort:
-    """One port of a service. `wanted` is its name or number. If that is empty, the caller's upstreams decide."""
+    """One port of the service `label`. `wanted` is its name or number, or empty if the caller's upstreams decide."""
 
     def __init__(
-        self,
-        wanted: str,
-        chain: Chain,
-        callers: Iterable[ServiceHealth],
-        instances: Mapping[str, Sequence[ServiceHealth]],
-        datacenter: str,
-        caller_defaults: ConfigEntry | None = None,
-        egress: Egress | None = None,
-        registered: Mapping[str, tuple[ServiceHealth, ...]] | None = None,
+        self, label: str, wanted: str, callers: Iterable[ServiceHealth], facts: UpstreamFacts, here: Surroundings
     ) -> None:
-        self._chain = chain
-        self._facts = UpstreamFacts(chain, {name: tuple(rows) for name, rows in instances.items()}, registered or {})
-        self._here = Surroundings(datacenter, "", caller_defaults, egress)
+        assert facts.chain is not None
+        self._label, self._chain, self._facts, self._here = label, facts.chain, facts, here
         upstream = self._upstream(wanted, callers)
-        render = self._render(upstream)
+        self.render = render = self._render(upstream)
         self.port = render.declared_port()
         self.exists = not render.ports.lacks(self.port)
         self.other_names = tuple(name for name in render.ports.own.names if name != self.port.name)
@@ -39,16 +30,15 @@ class CalledPort:
 
     def _upstream(self, wanted: str, callers: Iterable[ServiceHealth]) -> Upstream:
         """Return the caller's upstream for the port, which may have settings of its own, or else a plain one."""
-        service = self._chain.service
         upstreams = (one for row in callers if row.service.proxy for one in row.service.proxy.upstreams)
-        declared = [one for one in upstreams if fold(one.destination_name) == fold(service)]
-        plain = Upstream(service)
+        declared = [one for one in upstreams if self.is_destination_of(one)]
+        plain = implied_upstream(self._label)
         if not wanted:
             return min(declared, key=lambda one: not self._port_of(one).is_default, default=plain)
         if wanted.isdecimal() and wanted not in self._render(plain).ports.own.names:
-            plain = Upstream(service, config={"service_port": int(wanted)})
+            plain = replace(plain, config={"service_port": int(wanted)})
         else:
-            plain = Upstream(service, destination_port=wanted)
+            plain = replace(plain, destination_port=wanted)
         return next((one for one in declared if self._port_of(one) == self._port_of(plain)), plain)
 
     def _port_of(self, upstream: Upstream) -> Port:
@@ -56,6 +46,10 @@ class CalledPort:
 
     def _render(self, upstream: Upstream) -> UpstreamRender:
         return UpstreamRender(upstream, self._facts, self._chain, self._here, [])
+
+    def is_destination_of(self, upstream: Upstream) -> bool:
+        """Return True if an upstream leads to this service, in its cluster."""
+        return fold(upstream_label(upstream, self._here.datacenter)) == fold(self._label)
 
     def is_called_by(self, upstream: Upstream) -> bool:
         """Return True if an upstream for this service leads to this port."""

@@ -99,7 +99,17 @@ def _describe_service(service: str, config: EffectiveConfig, datacenter: str) ->
         conditions = "" if RouteMatch() in tcp.matches else " or ".join(map(match_in_words, tcp.matches))
         action = "; ".join((tcp_action_in_words(tcp), *_ports(tcp.targets)))
         yield f"{kind} with {conditions}: {action}" if conditions else f"{kind}: {action}"
+    yield from _describe_remote_targets(chain)
     yield from _describe_target_policies(chain)
+
+
+def _describe_remote_targets(chain: Chain) -> Iterator[str]:
+    """Describe the targets that lead to other clusters, with their order of failover."""
+    for target in (chain.target, *chain.targets):
+        if any(group.elsewhere for group in target.instances):
+            modes = (f" (mesh gateway mode {one.gateway_mode})" if one.gateway_mode else "" for one in target.instances)
+            places = (group.label + mode for group, mode in zip(target.instances, modes, strict=True))
+            yield f"requests to {shown(target.name)}: sent to {', then '.join(places)}"
 
 
 def _ports(targets: Iterable[WeightedTarget | Mirror]) -> Iterator[str]:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from mesh.authz.verdict import Verdict
-from mesh.model.intention import WILDCARD, Intention
+from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.names import fold
 
 _VERBS: Final = {"allow": "allows", "deny": "denies"}
@@ -42,7 +42,9 @@ def _reason(verdict: Verdict, caller: str, service: str, intentions: Sequence[In
     source, _arrow, destination = pair.partition("=>")
     sources = {fold(one.source) for one in intentions}
     default = f"the default policy is {'allow' if verdict.allowed and not verdict.audit_denied else 'deny'}"
-    if not verdict.rule and sources & {fold(caller), WILDCARD}:
+    if source == wildcard_for(source) and source not in sources:
+        source = WILDCARD  # a peer's callers without an intention get a local `*` that denies
+    if not verdict.rule and sources & {fold(caller), wildcard_for(caller)}:
         return f"no permission of the intention for {caller} -> {service} matches, and {default}"
     # Beside policies, a sidecar receives the default as one more rule for `*`.
     if not verdict.rule or (source == WILDCARD and outcome in _VERBS and WILDCARD not in sources):

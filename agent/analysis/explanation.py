@@ -1,6 +1,5 @@
 """The explanation of one request for `mesh explain`: its route, its destinations and its authorization."""
 
-import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
@@ -13,6 +12,8 @@ from agent.analysis.called_port import CalledPort
 from agent.analysis.caller import Caller, find_caller
 from agent.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
 from agent.analysis.located import Located
+from agent.analysis.remote_calls import RemoteCalls
+from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import LocalResponse, OutboundSidecar, RouteChoice, Share, SkippedRule, header_values
 from agent.net.addresses import LOOPBACK
 from agent.rpc.traffic_calls import EdgesGathered
@@ -26,18 +27,23 @@ from mesh.http.path import normalize_path
 from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.destinations import is_label_of, is_local, query_in, split_label, upstream_label
 from mesh.names import fold, qualified_name
+from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.proxy.target_report import EndpointReport, TargetReport, circuit_breaker_state
+from mesh.proxyconfig.endpoints import locality_of
 from mesh.proxyconfig.external import ExternalHost, egress_of
 from mesh.proxyconfig.external_listeners import ExternalListeners
 from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
 from mesh.proxyconfig.proxy_defaults import with_defaults
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, are_unmeshed
+from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
-from mesh.traffic.chain import Chain, compile_chain, followed_services
+from mesh.traffic.chain import Chain, ChainTarget, followed_services, imported_services
 from mesh.traffic.effective import Entries, is_http_like
-from mesh.traffic.external_hosts import is_external
-from mesh.traffic.ports import Port
+from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.ports import Port, without_port
+from mesh.traffic.remote_chains import RemoteInputs, destination_chain
+from mesh.traffic.service_resources import parse_target
 
 GatherTowards = Callable[[str], Awaitable[EdgesGathered]]
 
@@ -124,6 +130,8 @@ class Explanation(msgspec.Struct, frozen=True):
     responses: tuple[LocalResponse, ...] = ()
     caller: str = ""  # the service's name, without a namespace
     problems: tuple[str, ...] = ()  # failed status conditions on the way through a gateway
+    service: str = ""  # the label of the called service
+    remote_paths: tuple[RemotePath, ...] = ()
 
 
 async def explain(
@@ -143,35 +151,30 @@ async def explain(
     new = proposed_entries(proposed, applied)
     located, intentions = Located(backend), Intentions(backend, new.values())
     caller = await find_caller(asked.caller, located)
-    asked = replace(asked, caller=caller.service)
-    named = (await find_caller(asked.service, located)).service
-    if named == qualified_name(*asked.service.rpartition(".")[::2]):
-        asked = replace(asked, service=named)
-    elif named != asked.service:
-        raise InvalidRequest(f"sidecars call a service by its name alone: explain a call to {named}")
-    config, chain = await _compile(asked.service, applied | new, caller, located, datacenter)
-    services = followed_services(chain)
-    defaults = config.entries.get(("service-defaults", fold(caller.service)))
+    label = await _called_label(asked.service, caller, located, datacenter)
+    remote = RemoteCalls(backend, located, datacenter)
+    await remote.begin(label)
+    config, chain = await _compile(label, applied | new, caller, located, remote.inputs, datacenter)
+    asked = replace(asked, caller=caller.service, service=chain.service if query_in(label) else split_label(label)[0])
+    services, imported = followed_services(chain), imported_services(chain)
+    await remote.read(imported)
     # A sidecar knows only the instances of the chain's targets: after a redirect, not those of the service itself.
-    followed = {name: located.instances[name] for name in services}
-    own = Service(caller.service, caller.service, meta=dict(caller.labels), proxy=Proxy(caller.service))
-    own = replace(caller.instances[0].service, proxy=own.proxy) if caller.instances else own
+    followed = {name: located.instances[name] for name in (*services, *imported)}
     calls = await calls_to(intentions, (chain,), (name for name in services if are_unmeshed(followed[name])))
-    egress = egress_of(own, config, calls.intentions, default_allow=default_allow)
+    here = _surroundings(caller, config, calls, located, datacenter, default_allow=default_allow)
     await located.read_registered(registered_services(for_caller(chain, caller.labels)))
-    called = CalledPort(asked.port, chain, caller.instances, followed, datacenter, defaults, egress, located.registered)
-    listeners = tuple(dict.fromkeys(_listeners(asked, caller.instances, config, called)))
-    if not any(located.instances[name] for name in (asked.service, *(() if chain.service_ports else services))):
-        number, ports = next(iter(called.port.numbers), 0), egress.ports(egress.upstream_label(asked.service))
-        host = next((one for one in ports if number in (0, one.outside.port)), None)
-        if host is not None and not called.port.name:
-            _config, chain = await _compile(host.label, applied | new, caller, located, datacenter)
-            calls = await calls_to(intentions, (chain,), (host.name, *host.outside.names))
-            await located.read_registered(registered_services(for_caller(chain, caller.labels), is_of_host=True))
-            here = Surroundings(datacenter, "", defaults, dataclasses.replace(egress, calls=calls.intentions))
-            facts = UpstreamFacts(chain, located.instances, located.registered)
-            sources = ("a ServiceEntry", *map(str, config.service(host.label).sources))
-            return replace(_explain_external(asked, host, here, facts, calls), listeners=listeners, said_by=sources)
+    called = CalledPort(label, asked.port, caller.instances, UpstreamFacts(chain, followed, located.registered), here)
+    listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
+    is_known = bool(imported) or not is_local(label)
+    is_known = is_known or any(located.instances[name] for name in (label, *(() if chain.service_ports else services)))
+    if not is_known and (host := _external_host(label, called, here)) is not None:
+        _config, chain = await _compile(host.label, applied | new, caller, located, remote.inputs, datacenter)
+        calls = await calls_to(intentions, (chain,), (host.name, *host.outside.names))
+        await located.read_registered(registered_services(for_caller(chain, caller.labels), is_of_host=True))
+        here = _surroundings(caller, config, calls, located, datacenter, default_allow=default_allow)
+        facts = UpstreamFacts(chain, located.instances, located.registered)
+        sources = ("a ServiceEntry", *map(str, config.service(host.label).sources))
+        return replace(_explain_external(asked, host, here, facts, calls), listeners=listeners, said_by=sources)
 
     is_http = is_http_like(called.protocol)
     choice = await computed(applied | new, partial(_choose_route, asked, caller, called))
@@ -184,17 +187,20 @@ async def explain(
         from_http=is_http,
         fetchable=await computed(applied, partial(key_sources, applied)),
     )
-    destinations, decided = await destinations_of(choice, services, arrivals, asked.caller, located, gather)
+    targets = {shown(one.name): (one, called.render) for one in (chain.target, *chain.targets)}
+    reports = await reports_of(choice, asked.caller, located, gather)
+    destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, targets)
     direct = direct_admission(choice.shares, calls)
     if not decided:  # no instance receives the request: report what the service's sidecars would decide
         head = choice.shares[0].head if choice.shares else asked.head
-        decided = [("", await arrivals.at(asked.service, next(iter(located.instances[asked.service]), None), head))]
+        row = next(iter(located.instances.get(asked.service, ())), None)
+        decided = [("", await arrivals.at(asked.service, row, head))]
     arrival = strictest(decided)
     admission = direct or arrival.admission
     return Explanation(
-        called.protocol if is_http or called.listener.tcp_routes else arrival.protocol,
+        called.protocol if is_http or called.listener.tcp_routes else arrival.protocol or called.protocol,
         listeners,
-        tuple(map(str, config.service(asked.service).sources)),
+        () if split_label(label)[1].peer or query_in(label) else tuple(map(str, config.service(asked.service).sources)),
         choice.skipped,
         choice.rule,
         choice.action,
@@ -205,46 +211,110 @@ async def explain(
         called.other_names,
         choice.responses,
         caller.service,
+        service=label,
+        remote_paths=paths,
     )
+
+
+async def _called_label(text: str, caller: Caller, located: Located, datacenter: str) -> str:
+    """Return the label of the called service. A name means a remote service if the caller declares only that one."""
+    if not is_local(text):
+        name, origin = split_label(text)
+        if not (name and (origin or query_in(text))):
+            raise InvalidRequest(f"{text!r} is not a service; write api, api@dc2, api@peer=east or query=NAME")
+        return name if origin.datacenter == datacenter else text
+    named = (await find_caller(text, located)).service
+    if named not in (text, qualified_name(*text.rpartition(".")[::2])):
+        raise InvalidRequest(f"sidecars call a service by its name alone: explain a call to {named}")
+    proxies = [row.service.proxy for row in caller.instances if row.service.proxy]
+    declared = {upstream_label(one, datacenter) for proxy in proxies for one in proxy.upstreams}
+    same_name = [label for label in declared if is_label_of(label, named)]
+    is_transparent = any(proxy.mode == "transparent" for proxy in proxies)
+    return same_name[0] if len(same_name) == 1 and not is_local(same_name[0]) and not is_transparent else named
+
+
+def _surroundings(
+    caller: Caller, config: EffectiveConfig, calls: Calls, located: Located, datacenter: str, *, default_allow: bool
+) -> Surroundings:
+    """Return the settings of the caller's first sidecar."""
+    own = Service(caller.service, caller.service, meta=dict(caller.labels), proxy=Proxy(caller.service))
+    mode = locality = ""
+    for row in caller.instances[:1]:
+        own, locality = replace(row.service, proxy=own.proxy), locality_of(row.node.meta)
+        mode = with_defaults(row.service.proxy, config).mesh_gateway_mode if row.service.proxy else ""
+    egress = egress_of(own, config, calls.intentions, default_allow=default_allow)
+    defaults = config.entries.get(("service-defaults", fold(caller.service)))
+    return Surroundings(datacenter, "", defaults, egress, located.remotes, mode, locality)
+
+
+def _external_host(name: str, called: CalledPort, here: Surroundings) -> ExternalHost | None:
+    """Return the port of a ServiceEntry host that a name stands for."""
+    assert here.egress is not None
+    number, ports = next(iter(called.port.numbers), 0), here.egress.ports(here.egress.upstream_label(name))
+    return None if called.port.name else next((one for one in ports if number in (0, one.outside.port)), None)
+
+
+async def reports_of(choice: RouteChoice, caller: str, located: Located, gather: GatherTowards) -> list[TargetReport]:
+    """Return the reports of the caller's sidecars about a route's targets."""
+    names = {
+        parse_target(without_port(target.name))[0].name if target.spans_clusters else target.service
+        for target in (share.target for share in choice.shares)
+        if not target.plain
+    }
+    reports: list[TargetReport] = []
+    for name in sorted(names - {""}):
+        reports += _reports_of_caller((await gather(name)).reports, caller, located)
+    return reports
 
 
 async def destinations_of(
     choice: RouteChoice,
     services: Sequence[str],
     arrivals: Arrivals,
-    caller: str,
-    located: Located,
-    gather: GatherTowards,
-) -> tuple[tuple[Destination, ...], list[tuple[str, Arrival]]]:
-    """Return a route's destinations, and by endpoint ID the decisions of the sidecars that would get the request."""
-    reports: list[TargetReport] = []
-    for service in sorted({share.target.service for share in choice.shares if not share.target.plain} - {""}):
-        reports += _reports_of_caller((await gather(service)).reports, caller, located)
-    destinations, decided = [], list[tuple[str, Arrival]]()
+    reports: Sequence[TargetReport],
+    remote: RemoteCalls,
+    targets: Mapping[str, tuple[ChainTarget, UpstreamRender]],
+) -> tuple[tuple[Destination, ...], list[tuple[str, Arrival]], tuple[RemotePath, ...]]:
+    """Return a route's destinations, the decisions of the sidecars that would get the request, and the remote paths.
+
+    `services` are the local ones. `targets` has the chain's targets by name, each with its renderer.
+    """
+    destinations, decided, paths = [], list[tuple[str, Arrival]](), list[RemotePath]()
     for share in choice.shares:
         by_endpoint = {} if share.target.plain else await arrivals.at_instances(share, services)
-        decided += [(name, by_endpoint[name]) for name in _preferred(share) if name in by_endpoint]
+        preferred = _preferred(share)
+        decided += [(one.id, by_endpoint[one.id]) for one in preferred if one.id in by_endpoint]
+        if share.target.spans_clusters:
+            target, render = targets[without_port(share.target.name)]
+            there = await remote.of_share(share, target, render, arrivals, _unreachable(share, reports))
+            by_endpoint |= there.by_endpoint
+            paths += there.paths
+            called = {one.imported for one in preferred if one.healthy}
+            decided += [pair for pair in there.by_label.items() if pair[0] in (called or {share.target.imported})]
         instances, sent = tuple(_instances(share, by_endpoint, reports)), _sent(share) if arrivals.from_http else None
         destinations.append(Destination(share.target.name, share.percent, instances, sent))
-    return tuple(destinations), decided
+    return tuple(destinations), decided, tuple(dict.fromkeys(paths))
 
 
 async def _compile(
-    service: str, entries: Entries, caller: Caller, located: Located, datacenter: str
+    label: str, entries: Entries, caller: Caller, located: Located, inputs: RemoteInputs, datacenter: str
 ) -> tuple[EffectiveConfig, Chain]:
-    """Compile a service's chain for the caller, and read the instances of all services in it.
+    """Compile a service's chain for the caller, and read the instances of all local services in it.
 
     The namespaces of those instances decide which resources apply, so this repeats until the chain has no new service.
     """
     compiler = ConfigCompiler()
-    await located.read(() if is_external(service) else (service,))
+    service, origin = split_label(label)
+    await located.read(() if is_external(service) or origin.peer or query_in(label) else (service,))
     while True:
         config = await computed(entries, partial(compiler.compile, entries, located.homes))
         config = config.seen_from(caller.namespace)
         try:
-            chain = compile_chain(service, config, datacenter=datacenter)
+            chain = destination_chain(label, config, inputs, datacenter=datacenter)
         except ConfigError as error:
             raise InvalidRequest(str(error)) from None
+        if not chain.service:
+            raise InvalidRequest(f"no prepared query has the name or ID {query_in(label)!r}")
         if not await located.read((*followed_services(chain), *other_spellings(chain))):
             return config, chain
 
@@ -305,17 +375,16 @@ def _explain_external(
 
 
 def _listeners(
-    asked: ExplainedRequest, callers: Iterable[ServiceHealth], config: EffectiveConfig, called: CalledPort
+    label: str, callers: Iterable[ServiceHealth], config: EffectiveConfig, called: CalledPort
 ) -> Iterator[str]:
     """Yield the node and address of each listener at which the caller reaches the service's port."""
     for row in callers:
         if row.service.proxy is None:
             continue
         proxy = with_defaults(row.service.proxy, config)
-        declared = [one for one in proxy.upstreams if fold(one.destination_name) == fold(asked.service)]
-        declared = list(filter(called.is_called_by, declared))
+        declared = [one for one in proxy.upstreams if called.is_destination_of(one) and called.is_called_by(one)]
         yield from (f"{row.node.node} {one.local_bind_address or LOOPBACK}:{one.local_bind_port}" for one in declared)
-        if not declared and proxy.mode == "transparent":
+        if not declared and proxy.mode == "transparent" and (is_local(label) or split_label(label)[1].peer):
             yield f"{row.node.node} at its virtual address"
 
 
@@ -328,11 +397,22 @@ def _reports_of_caller(reports: Iterable[TargetReport], caller: str, located: Lo
             yield report
 
 
-def _preferred(share: Share) -> list[str]:
-    """Return the IDs of the endpoints that are not on standby for failover."""
+def _preferred(share: Share) -> list[EndpointConfig]:
+    """Return the endpoints that are not on standby for failover, or left behind by one to another cluster."""
     endpoints = share.target.endpoints
     active = min((one.priority for one in endpoints if one.healthy), default=0)
-    return [one.id for one in endpoints if one.priority <= active]
+    least = active if share.target.spans_clusters else 0
+    return [one for one in endpoints if least <= one.priority <= active]
+
+
+def _unreachable(share: Share, reports: Sequence[TargetReport]) -> dict[str, set[str]]:
+    """Return the hosts whose sidecars cannot connect to an endpoint of the target, by endpoint ID."""
+    found: dict[str, set[str]] = {}
+    for report in reports:
+        for one in report.passed_over if report.target == share.target.name else ():
+            if one.state == "unreachable":
+                found.setdefault(one.endpoint, set()).add(report.worker.partition(" ")[0])
+    return found
 
 
 def _sent(share: Share) -> ForwardedRequest:

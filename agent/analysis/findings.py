@@ -7,6 +7,7 @@ import msgspec
 
 from agent.analysis.located import Located, in_namespace
 from agent.analysis.port_findings import port_problems
+from agent.analysis.remote_findings import remote_problems
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
@@ -16,7 +17,7 @@ from mesh.errors import ConfigError
 from mesh.model.catalog import EDGE_KINDS, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.intention import WILDCARD, Intention, split_source
+from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.proxyconfig.off_mesh import gateway_service, originates, other_spellings
@@ -71,9 +72,11 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
         if any(row.service.kind in EDGE_KINDS for row in located.registered.get(name, ()))
     }
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value
+    remote = [Finding(*one) for one in await remote_problems(backend, chains, intentions)]
     return await computed(
         stored,
         lambda: (
+            *remote,
             *_of_resources(config),
             *_of_invalid_chains(invalid, config),
             *_permissive(config),
@@ -88,7 +91,7 @@ def _services_of(chain: Chain) -> Iterator[str]:
         part.service
         for target in (chain.target, *chain.targets)
         for part in target.instances
-        if not is_external(part.service)
+        if not is_external(part.service) and not part.is_peer
     )
 
 
@@ -149,18 +152,20 @@ def _permissive(config: EffectiveConfig) -> Iterator[Finding]:
 def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
     """Find the intentions and permissions that never decide, because another one takes precedence."""
     rules = [rule for rule in intentions if not rule.audit]
-    for_all_callers = [rule for rule in rules if rule.source == WILDCARD != rule.destination]
+    for_all_callers = [
+        rule for rule in rules if rule.source == wildcard_for(rule.source) and rule.destination != WILDCARD
+    ]
     for wide in rules:
-        if wide.destination != WILDCARD or wide.source == WILDCARD or split_source(wide.source)[0]:
+        if wide.destination != WILDCARD or wide.source == wildcard_for(wide.source):
             continue
-        for narrow in for_all_callers:
+        for narrow in (one for one in for_all_callers if one.source == wildcard_for(wide.source)):
             own = any((one.source, one.destination) == (wide.source, narrow.destination) for one in rules)
             if wide.action != narrow.action and not own:
                 yield Finding(
                     "hidden-intention",
                     f"{wide.source} => {WILDCARD}",
                     f"this intention does not apply to calls to {narrow.destination}: "
-                    f"{WILDCARD} => {narrow.destination} has higher precedence because it names the destination",
+                    f"{narrow.source} => {narrow.destination} has higher precedence because it names the destination",
                     f"create an intention for {wide.source} => {narrow.destination}",
                 )
     for rule in rules:
@@ -196,6 +201,8 @@ def _of_chains(
             is_unmeshed = are_unmeshed(instances.get(target.instances[0].service, ()))
             if is_external(target.name) or originates(chain, target) or is_unmeshed:
                 continue  # it has no sidecars to count
+            if any(group.elsewhere for group in target.instances):
+                continue  # a datacenter's instances are known here only while they are called
             made = render.target(target)
             count = len(made.endpoints)
             if not count:

@@ -20,8 +20,10 @@ from mesh.model.intention import Intention
 from mesh.names import fold
 from mesh.proxy.router import matching_host
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
+from mesh.proxyconfig.endpoints import locality_of
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.traffic.credentials import Credential
 from mesh.traffic.route import VirtualHost
 
@@ -62,11 +64,19 @@ def parse_url(text: str) -> Url:
 class GatewayView:
     """One gateway service, rendered as its first instance would be. `rows` is empty if none is registered."""
 
-    def __init__(self, service: Service, rows: list[ServiceHealth], state: GatewayState, datacenter: str) -> None:
+    def __init__(
+        self, service: Service, rows: list[ServiceHealth], state: GatewayState, datacenter: str, remotes: Remotes
+    ) -> None:
         self.rows = rows
         self.renderer = GatewayRenderer(datacenter, state.compiler)
-        host = HostFacts(datacenter, rows[0].node.address if rows else LOOPBACK, default_allow=True)
-        self.facts = SidecarFacts(host, as_proxy(service, state.config), 0, CaRoots(), "-", "-", (), state.config, {})
+        host = HostFacts(
+            datacenter,
+            rows[0].node.address if rows else LOOPBACK,
+            default_allow=True,
+            locality=locality_of(rows[0].node.meta) if rows else "",
+        )
+        facts = SidecarFacts(host, as_proxy(service, state.config), 0, CaRoots(), "-", "-", (), state.config, {})
+        self.facts = dataclasses.replace(facts, remotes=remotes.clusters, mesh_gateways=remotes.gateway_rows)
         self.render({}, {})
 
     @property
@@ -115,7 +125,7 @@ class Entry(NamedTuple):
         )
 
 
-def gateway_views(state: GatewayState, name: str, datacenter: str) -> list[GatewayView]:
+def gateway_views(state: GatewayState, name: str, datacenter: str, remotes: Remotes) -> list[GatewayView]:
     """Return all gateway services, or the one with this name. A gateway without an instance gets a stand-in."""
     rows: dict[str, list[ServiceHealth]] = {}
     for row in state.instances:
@@ -131,7 +141,7 @@ def gateway_views(state: GatewayState, name: str, datacenter: str) -> list[Gatew
     if not wanted:
         problem = f"there is no gateway named {name}" if name else "there is no gateway"
         raise InvalidRequest(f"{problem}: apply a Gateway, and start it with `mesh gateway`")
-    return [GatewayView(services[key], rows.get(key, []), state, datacenter) for key in wanted]
+    return [GatewayView(services[key], rows.get(key, []), state, datacenter, remotes) for key in wanted]
 
 
 def find_entry(views: list[GatewayView], url: Url, authority: str, state: GatewayState) -> Entry:

@@ -19,6 +19,7 @@ from mesh.gateways.status import gateway_status, problems_of, route_status
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, TERMINATING_KIND, Service
 from mesh.model.check import NodeHealth, ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import is_local
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace, is_unmeshed
 from mesh.model.query import Answer, ListConfigEntries, ListNodeHealth, ReadOptions
 from mesh.model.summary import summaries
@@ -118,6 +119,8 @@ class GatewayState:
         return found
 
     def _is_registered(self, backend: str) -> bool:
+        if not is_local(backend):  # `mesh explain` checks the services of other clusters
+            return True
         service = parse_service(backend)
         rows = self.backends.get(fold(service.name), ())
         if not rows and self._needs_no_sidecar(backend):

@@ -4,11 +4,16 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import trio
 
+from agent.rpc.failures import is_unknown_to_server
 from agent.sidecars.registered import health_of
+from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.state.backend import Backend
+from mesh.errors import MeshError
 from mesh.model.check import ServiceHealth
+from mesh.model.destinations import is_local
 from mesh.model.query import ListServiceHealth, ReadOptions
 from mesh.names import ServiceRef, fold
+from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.resources.names import DEFAULT_NAMESPACE, Homes, qualified_homes, service_home, spellings
 from mesh.traffic.external_hosts import is_external
 
@@ -22,6 +27,9 @@ class Located:
         self.instances: dict[str, tuple[ServiceHealth, ...]] = {}
         self.registered: dict[str, tuple[ServiceHealth, ...]] = {}  # the services' own registrations
         self.filtered: set[str] = set()  # services of which ACLs hide instances
+        self.remotes = Remotes()  # empty until `read_remotes`
+        self.hides_gateways = False
+        self.has_older_servers = False  # they know no remote clusters
         self._backend = backend
 
     async def read(self, services: Iterable[str]) -> bool:
@@ -35,9 +43,21 @@ class Located:
             await trio.lowlevel.checkpoint()
         return bool(missing)
 
+    async def read_remotes(self, options: ReadOptions | None = None, *, with_gateways: bool = False) -> None:
+        """Read the remote clusters, and optionally this datacenter's mesh gateways."""
+        try:
+            self.remotes = Remotes((await self._backend.read(REMOTE_CLUSTERS, options or ReadOptions())).value)
+        except MeshError as error:
+            if not is_unknown_to_server(error):
+                raise
+            self.has_older_servers = True
+        if with_gateways and self.remotes.clusters:
+            answer = await self._backend.read(MESH_GATEWAYS, ReadOptions())
+            self.remotes, self.hides_gateways = Remotes(self.remotes.clusters, answer.value), answer.meta.is_less
+
     async def read_named(self, services: Iterable[ServiceRef]) -> Homes:
         """Read the first few services that resources name. Return the namespaces of those with qualified names."""
-        named = sorted({one for one in services if not is_external(one.name)})[:LOOKED_AT_MAX]
+        named = sorted({one for one in services if is_local(one.name) and not is_external(one.name)})[:LOOKED_AT_MAX]
         await self.read(name for one in named for name in spellings(one))
         return qualified_homes(self.homes)
 

@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 
 from msgspec.structs import replace
 
 from agent.analysis.caller_findings import KnownCallers, matched_by_name
 from agent.analysis.findings import Finding, some_names
+from agent.analysis.located import Located
 from agent.analysis.upgrade_findings import upgrade_problems
 from agent.analysis.workloads import MemberTags, Workload, Workloads
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
@@ -113,7 +115,11 @@ class PolicyChecks:
         stored |= proposed_entries(proposed, stored)
         nodes, members = await backend.read(ListNodeHealth(), options), self._members()
         rows = sum(len(row.services) for row in nodes.value)
-        return stored, await computed(stored, lambda: Workloads(nodes, members, stored, self._compiler), rows=rows)
+        located = Located(backend)
+        await located.read_remotes(replace(options, min_index=0))
+        is_federated = any(one.origin.datacenter for one in located.remotes.clusters)
+        build = partial(Workloads, nodes, members, stored, self._compiler, is_federated=is_federated)
+        return stored, await computed(stored, build, rows=rows)
 
 
 def _of_resources(
@@ -190,7 +196,7 @@ def _of_valid(
         yield "changed-meaning", text, "apply a copy in each namespace that needs it, then delete this one"
     if workloads.is_complete:
         yield from _unmatched(document, selected, workloads)
-        yield from _of_callers(own, callers)
+        yield from _of_callers(own, callers, is_federated=workloads.is_federated)
         if sources is not None:
             yield from _without_intention(own, selected, callers, sources)
     elif document.kind in SECURITY_KINDS:
@@ -214,10 +220,10 @@ def _unmatched(document: Document, selected: Sequence[Workload], workloads: Work
         yield "no-workload", f"no service with a sidecar has {', '.join(wanted)}", advice
 
 
-def _of_callers(own: WorkloadPolicies, callers: KnownCallers) -> Iterator[_Problem]:
+def _of_callers(own: WorkloadPolicies, callers: KnownCallers, *, is_federated: bool) -> Iterator[_Problem]:
     """Find the principals that match no caller, and the callers that are not matched by their namespace."""
     rules = [rule for policy in own.policies for rule in policy.rules]
-    if unknown := callers.unmatched(rules):
+    if not is_federated and (unknown := callers.unmatched(rules)):  # a caller may exist only in another datacenter
         text = f"no service has the identity {some_names(unknown, ' or ')}, so that principal matches no caller"
         yield "unknown-principal", text, "correct it, or set the service's metadata `namespace` and `service-account`"
     if by_name := callers.declaring(matched_by_name(rules)):

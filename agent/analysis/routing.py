@@ -214,7 +214,7 @@ def _resolver_settings(target: ChainTarget, policy: TargetPolicy | None) -> Iter
     if target.load_balancing is not None and not (policy and policy.load_balancing):
         yield from _settings(target.load_balancing, "load_balancing.")
     for group in target.instances[1:]:
-        yield f"failover to {group.service}" + (f" where {group.filter}" if group.filter else "")
+        yield f"failover to {group.label}" + (f" where {group.filter}" if group.filter else "")
 
 
 def _settings(value: msgspec.Struct, prefix: str = "") -> Iterator[str]:

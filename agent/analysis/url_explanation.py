@@ -9,12 +9,13 @@ from msgspec.structs import replace
 from agent.analysis.admission import Admission, verified
 from agent.analysis.arrivals import Arrivals, Intentions, strictest
 from agent.analysis.decision_text import decision_reason
-from agent.analysis.explanation import ExplainedRequest, Explanation, GatherTowards, destinations_of
+from agent.analysis.explanation import ExplainedRequest, Explanation, GatherTowards, destinations_of, reports_of
 from agent.analysis.external_calls import calls_to, direct_admission
 from agent.analysis.findings import NAMES_MAX
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.analysis.gateway_state import GatewayState
 from agent.analysis.located import Located
+from agent.analysis.remote_calls import RemoteCalls
 from agent.analysis.route_choice import LocalResponse, OutboundSidecar, RouteChoice
 from agent.sidecars.chain_check import computed
 from agent.state.backend import Backend
@@ -24,14 +25,17 @@ from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect, normalize_path
 from mesh.jwt.rules import KeySource
+from mesh.model.catalog import Upstream
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.destinations import is_local
 from mesh.model.workload_identity import declared_identity
 from mesh.names import ServiceRef
 from mesh.proxy.forwarded import ForwardedHeaders, Peer, UnderscoreInName
 from mesh.proxy.sidecar_config import FilterChain, OutboundListener, TargetConfig
 from mesh.proxyconfig.gateway import listener_issuers
-from mesh.proxyconfig.upstreams import are_unmeshed
+from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
+from mesh.traffic.chain import Chain, ChainTarget
 from mesh.traffic.external_hosts import shown
 from mesh.traffic.ports import without_port
 from mesh.traffic.route import RouteTable
@@ -56,21 +60,29 @@ async def explain_url(
     """
     url = parse_url(asked.url)
     asked = replace(asked, path=url.target, headers=(*asked.headers, ("host", url.authority)))
-    views = await computed(state.stored, partial(gateway_views, state, asked.caller, datacenter))
+    located = Located(backend)
+    remote = RemoteCalls(backend, located, datacenter)
+    await remote.begin()
+    views = await computed(state.stored, partial(gateway_views, state, asked.caller, datacenter, located.remotes))
     find = partial(find_entry, views, url, asked.sent.authority.decode(), state)
-    entry, located = await computed(state.stored, find), Located(backend)
+    entry = await computed(state.stored, find)
     fetchable = await computed(state.applied, partial(key_sources, state.applied))
     head, admission = await _enter(entry, url, asked, fetchable)
     choice = _choose_route(entry, url, head) if admission.status == 200 else RouteChoice("", "")
-    targets = entry.view.renderer.needs(state.config, entry.view.facts.service).targets
+    targets = entry.view.renderer.needs(
+        state.config, entry.view.facts.service, remotes=located.remotes.clusters
+    ).targets
     chosen = {without_port(share.target.name) for share in choice.shares}
-    resolved = [one for name, one in targets.items() if shown(name) in chosen]
-    services, intentions = [name for one in resolved for name in one.services], Intentions(backend, proposed)
-    has_services = await located.read(services)
+    by_name = {shown(name): one for name, one in targets.items() if shown(name) in chosen}
+    resolved = by_name.values()
+    labels, intentions = [name for one in resolved for name in one.services], Intentions(backend, proposed)
+    services = list(filter(is_local, labels))
+    await located.read(services)
+    await remote.read(labels)
     unmeshed = (name for name in services if are_unmeshed(located.instances[name]))
     calls = await calls_to(intentions, (one.chain for one in resolved if one.chain is not None), unmeshed)
     await located.read_registered(name for one in resolved for name in one.registered)
-    if has_services or calls.intentions:  # the first rendering had no endpoints and no intentions
+    if labels or calls.intentions:  # the first rendering had no endpoints and no intentions
         entry.view.authorize(calls.intentions, default_allow=default_allow)
         await computed(state.stored, partial(entry.view.render, located.instances, located.registered))
         entry = find_entry([entry.view], url, head.authority.decode(), state)
@@ -87,7 +99,9 @@ async def explain_url(
         fetchable=fetchable,
     )
     await located.read((own.service,))
-    destinations, decided = await destinations_of(choice, services, arrivals, own.service, located, gather)
+    reports, here = await reports_of(choice, own.service, located, gather), entry.view.facts.surroundings
+    renders = {name: _render(one.chain, located, here) for name, one in by_name.items() if one.chain is not None}
+    destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, renders)
     if decided:
         admission = strictest(decided).admission
     else:
@@ -105,7 +119,13 @@ async def explain_url(
         responses=(*choice.responses, *(_without_instances(choice) if is_http else ())),
         caller=own.service,
         problems=_problems(entry, choice.rule, state),
+        remote_paths=paths,
     )
+
+
+def _render(chain: Chain, located: Located, here: Surroundings) -> tuple[ChainTarget, UpstreamRender]:
+    facts = UpstreamFacts(chain, located.instances, located.registered)
+    return chain.target, UpstreamRender(Upstream(chain.service), facts, chain, here, [])
 
 
 async def _enter(

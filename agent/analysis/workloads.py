@@ -54,8 +54,15 @@ class Workloads:
     """The sidecars that a caller may read. `is_complete` is false if ACLs hide a service or a node."""
 
     def __init__(
-        self, nodes: Answer[tuple[NodeHealth, ...]], members: MemberTags, stored: Entries, compiler: ConfigCompiler
+        self,
+        nodes: Answer[tuple[NodeHealth, ...]],
+        members: MemberTags,
+        stored: Entries,
+        compiler: ConfigCompiler,
+        *,
+        is_federated: bool = False,
     ) -> None:
+        self.is_federated = is_federated  # other datacenters have more callers
         self.is_complete = not nodes.meta.is_less
         sidecars = list(_sidecars(nodes.value))
         self.names = {fold(service.service) for row in nodes.value for service in row.services}

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from mesh.authz.edges import Edge as Edge
 from mesh.authz.edges import ObservedListener as ObservedListener
+from mesh.model.destinations import caller_label
 from mesh.names import ServiceRef
 
 MINUTES = 60  # of history
@@ -83,7 +84,7 @@ class EdgeTable:
         self._spellings: dict[tuple[str | ServiceRef, bytes, bytes], _Cell] = {}
         self._cells: dict[_CellKey, _Cell] = {}
         self.denied: dict[str, int] = {}
-        """The total number of denied calls, by caller."""
+        """The total number of denied calls, by the label of the caller."""
 
     def __len__(self) -> int:
         return len(self._cells)
@@ -99,7 +100,7 @@ class EdgeTable:
             cell.allowed += 1
         else:
             cell.denied += 1
-            name = source if isinstance(source, str) else source.name
+            name = source if isinstance(source, str) else caller_label(source)
             if name not in self.denied and len(self.denied) >= CELLS_MAX:
                 name = "*"
             self.denied[name] = self.denied.get(name, 0) + 1

@@ -6,7 +6,9 @@
 from typing import Final
 
 from mesh.model.catalog import PEER_PREFIX, Upstream
+from mesh.model.intention import split_source
 from mesh.model.remotes import Origin
+from mesh.names import ServiceRef, fold
 
 _QUERY_PREFIX: Final = "query="
 _LOCAL: Final = Origin()
@@ -25,6 +27,17 @@ def split_label(label: str) -> tuple[str, Origin]:
     if not where or label.startswith(_QUERY_PREFIX):
         return label, _LOCAL
     return name, Origin(peer=where.removeprefix(PEER_PREFIX)) if where.startswith(PEER_PREFIX) else Origin(where)
+
+
+def caller_label(caller: ServiceRef) -> str:
+    """Return the label of an authenticated caller. Only a caller from another datacenter has a `datacenter`."""
+    peer, name = split_source(caller.name)
+    return remote_label(name, Origin(caller.datacenter, peer))
+
+
+def is_label_of(label: str, wanted: str) -> bool:
+    """Return whether a label is `wanted`, or is the service of that name in some cluster."""
+    return fold(wanted) in (fold(label), fold(split_label(label)[0]))
 
 
 def query_label(name: str) -> str:

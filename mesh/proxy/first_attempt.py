@@ -103,6 +103,7 @@ class FirstAttempt(RequestRecord):
         self.leave_channel(reusable=False)
         self.channel = self.far = channel
         self.endpoint, self.endpoint_host, self.probe = attempt.endpoint, attempt.endpoint_host, attempt.probe
+        self.imported = attempt.imported
         attempt.endpoint = None
         channel.handed_to(self)
 

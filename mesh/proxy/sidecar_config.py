@@ -64,6 +64,7 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     metadata: tuple[tuple[str, str], ...] = ()
     server_name: str = ""  # replaces the target's SNI, for a gateway or a remote cluster
     spiffe_id: str = ""  # if set, the only one of the target's expected IDs that this endpoint may have
+    imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -158,6 +159,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     spans_clusters: bool = False  # some endpoints are remote, so failed connections fail over (mesh/proxy/failover.py)
     server_names: tuple[str, ...] = ()  # see `SniRouting`
     local_only: bool = False  # see `SniRouting`
+    imported: str = ""  # the label of its own service, if that is in another cluster
 
 
 MtlsMode = Literal["strict", "permissive"]

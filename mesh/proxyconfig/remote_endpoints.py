@@ -107,9 +107,8 @@ class RemoteGroup:
         if cluster is None or (row.service.kind == TERMINATING_KIND and group.filter):
             return  # a terminating gateway would need the subset's name
         own = endpoint_of(row, "", priority, only_passing=group.only_passing)
-        own = replace(
-            own, id=remote_label(own.id, group.origin), spiffe_id=self.spiffe_id, weight=min(own.weight, WEIGHT_MAX)
-        )
+        own = replace(own, id=remote_label(own.id, group.origin), weight=min(own.weight, WEIGHT_MAX))
+        own = replace(own, spiffe_id=self.spiffe_id, imported=group.label)
         if group.is_peer:  # a peer's metadata could fill the message that configures the workers
             own = replace(own, metadata=())
         else:

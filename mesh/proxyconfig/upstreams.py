@@ -218,7 +218,7 @@ class UpstreamRender:
             return replace(meshed, expected_spiffe_ids=(identity,), sni=tls.sni or meshed.sni)
         if (tls is None or tls.mode != "mesh") and (endpoints := self._unmeshed_endpoints(at_port)) is not None:
             return off_mesh.direct(meshed, at_port, endpoints)
-        if tls is not None and (tls.originates or (tls.mode == "disable" and not self._selected(group))):
+        if tls is not None and (tls.originates or (tls.mode == "disable" and not self.selected(group))):
             rows = [row for row in self._known.registered.get(group.service, ()) if not row.service.kind]
             return off_mesh.direct(meshed, at_port, self._direct_endpoints(at_port, rows))
         return meshed
@@ -233,7 +233,7 @@ class UpstreamRender:
             return None
         return tuple(
             replace(endpoint_of(row, address, 0, only_passing=group.only_passing), port=port)
-            for row in self._selected(group)
+            for row in self.selected(group)
             if (address := ip_address(row.service.address)) and (port := at_port.port.number_on(row.service))
         )
 
@@ -242,7 +242,7 @@ class UpstreamRender:
         group = at_port.target.instances[0]
         return tuple(
             replace(endpoint_of(row, address, 0, only_passing=group.only_passing), port=port)
-            for row in self._selected(group, rows)
+            for row in self.selected(group, rows)
             if is_server_name(address := row.service.address or row.node.address)
             and 1 <= (port := port_of(row.service, at_port.port.numbers)) <= 65535
         )
@@ -250,10 +250,7 @@ class UpstreamRender:
     def _meshed(self, at_port: PortTarget, protocol: str) -> TargetConfig:
         here, target, port = self._here, at_port.target, at_port.port
         policy = self._settings.target_policy(self._chain, target, at_port.numbers)
-        groups = [
-            RemoteGroup(one, here.remotes, self._settings.gateway_mode) if one.elsewhere else None
-            for one in target.instances
-        ]
+        groups = [self.remote_group(one) if one.elsewhere else None for one in target.instances]
         identities = [
             remote.spiffe_id if remote else self._local_id(one.service)
             for one, remote in zip(target.instances, groups, strict=True)
@@ -269,6 +266,7 @@ class UpstreamRender:
             endpoints=by_region(endpoints, target, policy, here.locality or here.datacenter),
             datacenter=first.elsewhere or here.datacenter,
             spans_clusters=any(groups),
+            imported=first.label if first.elsewhere else "",
             sni=service_server_name(split_label(target.name)[0], here.datacenter, here.trust_domain),
             connect_timeout_s=policy.connect_timeout_s or CONNECT_TIMEOUT_S,
             request_timeout_s=target.request_timeout_s or REQUEST_TIMEOUT_S,
@@ -283,6 +281,10 @@ class UpstreamRender:
             http2="always" if needs_http2(protocol) else "upgrade" if policy.http2 else "never",
         )
 
+    def remote_group(self, instances: Instances) -> RemoteGroup:
+        """Return the caller's path to a group of instances in another cluster."""
+        return RemoteGroup(instances, self._here.remotes, self._settings.gateway_mode)
+
     def _local_id(self, service: str) -> str:
         return str(service_spiffe_id(self._here.trust_domain, self._here.datacenter, service))
 
@@ -294,12 +296,12 @@ class UpstreamRender:
         strange = 0
         for priority, (instances, remote) in enumerate(zip(target.instances, groups, strict=True)):
             if remote is not None:
-                rows = [row for row in self._selected(instances) if port.is_on(row.service)]
+                rows = [row for row in self.selected(instances) if port.is_on(row.service)]
                 for endpoint in remote.endpoints(rows, priority, self._name, self._warnings):
                     found.setdefault(endpoint.id, endpoint)
                 continue
             identity = self._local_id(instances.service) if any(groups) else ""
-            for row in self._selected(instances):
+            for row in self.selected(instances):
                 given = row.service.address or row.node.address
                 if not row.service.port or not given or not port.is_on(row.service) or is_unmeshed(row.service):
                     continue
@@ -321,7 +323,8 @@ class UpstreamRender:
             )
         return tuple(found.values())
 
-    def _selected(self, instances: Instances, among: Sequence[ServiceHealth] | None = None) -> list[ServiceHealth]:
+    def selected(self, instances: Instances, among: Sequence[ServiceHealth] | None = None) -> list[ServiceHealth]:
+        """Return the rows of a group, among its service's instances or the given ones."""
         rows = self._known.instances.get(instances.label, ()) if among is None else among
         if instances.query is not None:
             if not instances.service:

@@ -19,6 +19,7 @@ from mesh.acl.changes import may_see
 from mesh.acl.rights import Rights
 from mesh.errors import InvalidRequest
 from mesh.model.change import ChangeKind, Journal, concerns
+from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
 from mesh.signals.counts import percentile
 from mesh.signals.memory import WINDOW_S_MAX
@@ -189,12 +190,12 @@ class SignalsApi:
             "Edges": [
                 {"Source": edge.source, "Destination": edge.destination, **_golden(edge)}
                 for edge in edges
-                if not service or service in (fold(edge.source), fold(edge.destination))
+                if not service or is_label_of(edge.source, service) or is_label_of(edge.destination, service)
             ],
             "Services": [
                 {"Name": edge.destination, **_golden(edge)}
                 for edge in by_destination(edges)
-                if service in ("", fold(edge.destination))
+                if not service or is_label_of(edge.destination, service)
             ],
             "CertificateExpiry": expiry,
             "CertificateEnds": expiry,
@@ -206,7 +207,7 @@ class SignalsApi:
     async def _history(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         service, rights = request.params.get("service"), request.rights
-        may_count = rights.allows("service", "read", service) if service else rights.allows_all("service", "read")
+        may_count = _may_read(rights, service) if service else rights.allows_all("service", "read")
         gathered = await self._gather(SignalsAsked(0.0, service)) if may_count else EdgesGathered((), (), ())
         changes = (await self._journal()).changes
         shape: History = {
@@ -259,9 +260,13 @@ def _seen(edges: Iterable[EdgeSignals], rights: Rights) -> tuple[EdgeSignals, ..
     return tuple(
         edge
         for edge in edges
-        if rights.allows("service", "read", edge.destination)
-        and (edge.source in ("", "*") or rights.allows("service", "read", edge.source))
+        if _may_read(rights, edge.destination) and (edge.source in ("", "*") or _may_read(rights, edge.source))
     )
+
+
+def _may_read(rights: Rights, label: str) -> bool:
+    """Authorize a service of any cluster by its name, as for its imported instances."""
+    return rights.allows("service", "read", split_label(label)[0])
 
 
 def _percentiles(latencies: Sequence[int]) -> tuple[float | None, float | None, bool]:

@@ -14,7 +14,9 @@ from agent.analysis.changes import TrafficChange, traffic_changes
 from agent.analysis.explanation import Destination, ExplainedRequest, GatherTowards, explain
 from agent.analysis.findings import Finding, analyse
 from agent.analysis.gateway_state import GatewayReader
+from agent.analysis.inbound_explanation import explain_inbound
 from agent.analysis.policy_findings import DEFAULTS_KINDS, PolicyChecks
+from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import LocalResponse
 from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
 from agent.analysis.undefined_subsets import undefined_subsets
@@ -34,6 +36,7 @@ from mesh.errors import ConfigError, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import is_local, split_label
 from mesh.model.networks import canonical_address
 from mesh.model.ownership import owner_of, require_local, require_owner
 from mesh.model.private_keys import same_contents
@@ -121,6 +124,8 @@ class RequestExplanation(TypedDict):
     Reason: str
     Responses: tuple[LocalResponse, ...]
     Problems: tuple[str, ...]
+    Service: str
+    RemotePaths: tuple[RemotePath, ...]
 
 
 class ResourcesApi(StateFamily):
@@ -335,16 +340,19 @@ class ResourcesApi(StateFamily):
             raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
         backend, proposed = self._backend(request), await _proposed(request.body)
         asked = ExplainedRequest(source, destination, method, path, headers, port, params.get("sni") or "", url, client)
-        explainer = partial(explain, backend)
+        explainer = partial(explain, backend, gather=self._gather)
+        name, origin = split_label(source)
         if url:
-            explainer = partial(explain_url, backend, await self._gateways.read(backend, ReadOptions(), proposed))
-        found = await explainer(
-            asked,
-            proposed,
-            datacenter=self._datacenter,
-            default_allow=await is_allowed_by_default(self._default_allow),
-            gather=self._gather,
-        )
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            explainer = partial(explain_url, backend, state, gather=self._gather)
+        elif origin.datacenter == self._datacenter:
+            asked = replace(asked, caller=name)
+        elif origin:
+            explainer = partial(explain_inbound, backend)
+        elif not is_local(source):
+            raise InvalidRequest(f"{source!r} is not a caller; write web, web@dc2 or web@peer=east")
+        default_allow = await is_allowed_by_default(self._default_allow)
+        found = await explainer(asked, proposed, datacenter=self._datacenter, default_allow=default_allow)
         skipped: list[PassedRule] = [{"Rule": one.rule, "Why": list(one.why)} for one in found.passed]
         answer: RequestExplanation = {
             "Caller": found.caller or source,
@@ -367,6 +375,8 @@ class ResourcesApi(StateFamily):
             "Reason": found.admission.reason,
             "Responses": found.responses,
             "Problems": found.problems,
+            "Service": found.service or destination,
+            "RemotePaths": found.remote_paths,
         }
         return json_response(answer)
 

@@ -16,6 +16,7 @@ from agent.cli.diagnosis import (
     connection_findings,
     findings,
     host_findings,
+    remote_findings,
     replication_findings,
     server_findings,
     setting_findings,
@@ -140,6 +141,7 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     if own and connection_findings.has_subscriptions(own, members):
         yield from _of_subscriptions(queries)
     yield from _of_servers(queries)
+    yield from _of_remote_clusters(queries)
     yield from _of_replication(queries, members)
     yield from _of_access(queries, own)
     yield from queries.evaluate("access", "/v1/resources/analysis", tuple[Analyzed, ...], of_policies, "POST")
@@ -176,6 +178,13 @@ def _of_servers(queries: Queries) -> Iterator[Finding]:
     yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[server_findings.ServerBackups, ...], look)
     shape = tuple[server_findings.AgentOverload, ...]
     yield from queries.evaluate("cluster", "/v1/operator/overload", shape, server_findings.of_overload)
+
+
+def _of_remote_clusters(queries: Queries) -> Iterator[Finding]:
+    """Check other datacenters and peers. A query that fails is not reported: older agents and servers have neither."""
+    clusters = queries.optional("/v1/mesh/remote-clusters", tuple[remote_findings.RemoteCluster, ...])
+    peerings = queries.optional("/v1/peerings", tuple[remote_findings.Peering, ...])
+    return remote_findings.of_remote_clusters(clusters or (), peerings or ())
 
 
 def _of_replication(queries: Queries, members: Sequence[findings.Member]) -> Iterator[Finding]:
@@ -232,7 +241,7 @@ def _of_services(queries: Queries) -> Iterator[Finding]:
 
     def look(traffic: Traffic) -> Iterator[Finding]:
         yield from findings.of_silent(traffic, overview)
-        yield from traffic_findings.of_traffic(traffic, overview, analysis, queries.sample)
+        yield from traffic_findings.of_traffic(traffic, overview, analysis, queries.sample, queries.failing_hop)
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
 

@@ -10,6 +10,7 @@ import httpx
 import msgspec
 
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, is_filtered
+from agent.cli.common.failing_hops import FailingHop, ask_failing_hop
 from agent.cli.diagnosis.findings import Finding
 from agent.cli.diagnosis.traffic_findings import Call
 
@@ -68,6 +69,17 @@ class Queries:
         """Return the cached response for the API path `path`, or None if there is none of the type `shape`."""
         result = self._results.get(path)
         return result if isinstance(result, shape) else None
+
+    def optional(self, path: str, shape: type[T]) -> T | None:
+        """Query `path`, and return None if that fails."""
+        try:
+            return msgspec.convert(self._api.attempt("GET", path).json(), shape)
+        except (ErrorResponse, ValueError):
+            return None
+
+    def failing_hop(self, caller: str, service: str) -> FailingHop | None:
+        """Return the hop at which a call to another cluster fails, if one is known."""
+        return ask_failing_hop(self._api, caller, service)
 
     def evaluate(
         self,

@@ -23,6 +23,7 @@ GIVEN_DAYS_LOW: Final = 30  # for certificate files that an operator replaces ma
 RENEWED_DAYS_LOW: Final = 10  # an agent renews its certificate 12 days before it expires
 NAMES_MAX: Final = 10
 _ALIVE, _FAILED = 1, 4
+_REMOTE_UPSTREAM = re.compile(r"upstream (\S+): \S+ in \S+ (is unreachable|uses its last known|has no known)")
 _NODE_DOWN: Final = re.compile(rf"(?:[^']*: )?check '{SERF_HEALTH_NAME}' on ([^\s:]+)")  # a service's `why`
 
 
@@ -468,6 +469,8 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
             fix = "stop the program that uses the port (see `ss -ltnp`), or register the service with another port"
         elif "the CA does not issue" in problem.reason:
             fix = "grant the permission to the service's token, correct its metadata, or finish upgrading the servers"
+        elif remote := _REMOTE_UPSTREAM.match(problem.reason):
+            fix = f"see the hop that fails: mesh explain -from SERVICE -to {remote[1]}"
         elif "not running yet" in problem.reason:
             fix = "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)

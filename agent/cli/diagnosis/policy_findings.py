@@ -18,6 +18,7 @@ _LEVELS: Final[Mapping[str, Level]] = {
     "protocol-assumed": "warning",
     "unknown-principal": "warning",
     "no-intention": "warning",
+    "not-exported": "warning",
     "no-rules": "warning",
     "dry-run-enforced": "warning",
     "namespace-ignored": "warning",

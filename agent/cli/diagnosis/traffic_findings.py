@@ -7,10 +7,12 @@ from typing import Final
 
 import msgspec
 
+from agent.cli.common.failing_hops import FailingHop
 from agent.cli.common.output import counted
 from agent.cli.diagnosis.findings import Finding, Level, Overview, Service, some_names
 from agent.cli.diagnosis.policy_findings import Analyzed
 from agent.cli.observability.signals_view import FAILURES_MIN, WARNING_SHARE, EdgeRow, Traffic
+from mesh.model.destinations import is_local, split_label
 from mesh.names import fold
 
 OUTAGE_SHARE: Final = 0.5  # of a service's calls; fewer failed calls are a warning
@@ -67,14 +69,22 @@ class Call(msgspec.Struct, rename="pascal", frozen=True):
 
 
 Sample = Callable[[Mapping[str, str]], Sequence[Call]]
+FindHop = Callable[[str, str], FailingHop | None]
 
 
-def of_traffic(traffic: Traffic, overview: Overview, analysis: Sequence[Analyzed], sample: Sample) -> Iterator[Finding]:
+def of_traffic(
+    traffic: Traffic,
+    overview: Overview,
+    analysis: Sequence[Analyzed],
+    sample: Sample,
+    find_hop: FindHop = lambda *_: None,
+) -> Iterator[Finding]:
     """Report the services whose calls fail or are denied, and name the cause where it is known.
 
     `analysis` is the response of /v1/resources/analysis. `sample` returns live calls that match a tap filter.
+    `find_hop` returns the hop that fails between a caller and a service in another cluster.
     """
-    found = [*_of_failing(traffic, overview, analysis, sample), *_of_denied(traffic)]
+    found = [*_of_failing(traffic, overview, analysis, sample, find_hop), *_of_denied(traffic)]
     yield from found
     if traffic.missing:
         yield Finding("services", "traffic", "unknown", f"no traffic metrics from {some_names(traffic.missing)}")
@@ -84,7 +94,7 @@ def of_traffic(traffic: Traffic, overview: Overview, analysis: Sequence[Analyzed
 
 
 def _of_failing(
-    traffic: Traffic, overview: Overview, analysis: Sequence[Analyzed], sample: Sample
+    traffic: Traffic, overview: Overview, analysis: Sequence[Analyzed], sample: Sample, find_hop: FindHop
 ) -> Iterator[Finding]:
     known = {fold(one.name): one for one in overview.services}
     # Other findings have the cause for these.
@@ -109,6 +119,16 @@ def _of_failing(
         if level == "failure" and len(calls) >= RECOVERED_CALLS_MIN and not any(one.has_failed for one in calls):
             fix = f"confirm that it has recovered: mesh stat {name}"
             yield Finding("services", name, "warning", f"{text}, but the latest {len(calls)} succeeded", fix)
+            continue
+        # Calls that reach no endpoint count for the local service, also if a failover was to take them.
+        hop = find_hop(callers[0], name) if number < SAMPLED_MAX and is_local(callers[0]) else None
+        if hop is not None:
+            text = f"{text}: {hop.service} fails at the hop `{hop.hop}`: {hop.text}"
+            yield Finding("services", name, level, text, hop.fix)
+            continue
+        if origin := split_label(name)[1]:
+            fix = f"see the path: mesh explain -from {callers[0]} -to {name}; then run `mesh check` in the {origin}"
+            yield Finding("services", name, level, text, fix)
             continue
         cause, fix = (
             _configured_cause(name, callers, known, analysis, calls)

@@ -10,6 +10,7 @@ import msgspec
 from rich.cells import cell_len, set_cell_size
 
 from agent.cli.common.output import printable
+from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
 
 Level = Literal["", "warning", "failing", "faint"]
@@ -128,8 +129,11 @@ _LEAST = 9  # minimum width of a truncated column
 _NUMBERS = ("RATE", "SUCCESS", "P50", "P99", "DENIED")
 
 
-def services_table(traffic: Traffic, overview: Overview) -> Table:
-    """Build a table with a row for each service, including services without traffic."""
+def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, str] = {}) -> Table:
+    """Build a table with a row for each service, including services without traffic.
+
+    `causes` has the hops at which calls to other clusters fail, by the name of the called service.
+    """
     called = {fold(one.name): one for one in traffic.services}
     states = {fold(one.name): one for one in overview.services}
     silent = {fold(one.service): str(one) for one in traffic.silent if fold(one.service) in called}
@@ -144,6 +148,9 @@ def services_table(traffic: Traffic, overview: Overview) -> Table:
             level = "failing" if state.critical == state.instances or level == "failing" else "warning"
         instances = f"{state.passing}/{state.instances}" if state else "-"
         why = (state.why or silent.get(key) or _counted_cause(known)) if state else "no instance is registered"
+        if origin := split_label(name)[1]:
+            why = _counted_cause(known) or f"in the {origin}"
+        why = why if state and state.why else causes.get(name, why)
         cells = (name, *_cells(known), instances, why)
         rows.append(Row(key, (name,), cells, level, known))
     return Table(("SERVICE", *_NUMBERS, "INSTANCES", "WHY"), tuple(rows))
@@ -160,7 +167,6 @@ def edges_table(traffic: Traffic, service: str = "") -> Table:
 
     If `service` is given, include only the pairs in which it is the caller or the destination.
     """
-    wanted = fold(service)
     rows = [
         Row(
             f"{edge.source} {edge.destination} {edge.protocol}",
@@ -170,7 +176,7 @@ def edges_table(traffic: Traffic, service: str = "") -> Table:
             edge,
         )
         for edge in traffic.edges
-        if not wanted or wanted in (fold(edge.source), fold(edge.destination))
+        if not service or is_label_of(edge.source, service) or is_label_of(edge.destination, service)
     ]
     return Table(("FROM", "TO", *_NUMBERS, "PROTOCOL", "LAST"), tuple(rows))
 

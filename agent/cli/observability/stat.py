@@ -7,6 +7,7 @@ import click
 import msgspec
 
 from agent.cli.common.client import Api, connect
+from agent.cli.common.failing_hops import ask_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.output import print_columns, print_json, printable
@@ -21,8 +22,10 @@ from agent.cli.observability.signals_view import (
     services_table,
     styled,
 )
+from mesh.model.destinations import is_local
 from mesh.names import fold
 
+EXPLAINED_MAX = 3  # remote services; each explanation may wait for another datacenter
 NOT_EXPECTED = "unexpected response from the agent ({}); check that it runs the same version as this command"
 
 _SORT = click.option(
@@ -58,7 +61,7 @@ def stat(*, service: str, sort: str, window: int, output_format: str, **_: objec
         return
     try:
         known = msgspec.convert(traffic, Traffic)
-        table = services_table(known, msgspec.convert(overview, Overview))
+        table = services_table(known, msgspec.convert(overview, Overview), _failing_hops(api, known))
     except msgspec.ValidationError as error:
         api.fail(NOT_EXPECTED.format(error))
     if service:
@@ -91,6 +94,14 @@ def edges(*, service: str, sort: str, window: int, output_format: str, **_: obje
         tell_unknown(api, (service,))
         api.fail(f"no traffic to or from {service} in the last hour; check the service name")
     show(api, known, edges_table(known), sort)
+
+
+def _failing_hops(api: Api, traffic: Traffic) -> dict[str, str]:
+    """Return the hop that fails for each of the remote services with the most failed calls."""
+    failing = [one for one in traffic.edges if one.source and one.failed and not is_local(one.destination)]
+    callers = {one.destination: one.source for one in sorted(failing, key=lambda one: -one.failed)}
+    found = {name: ask_failing_hop(api, callers[name], name) for name in list(callers)[:EXPLAINED_MAX]}
+    return {name: f"{hop.hop}: {hop.text}" for name, hop in found.items() if hop is not None}
 
 
 def show(api: Api, traffic: Traffic, table: Table, sort: str) -> None:

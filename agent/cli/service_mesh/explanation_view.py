@@ -5,11 +5,19 @@ from typing import Any
 
 import click
 
+from agent.cli.common.failing_hops import failing_hop
 from agent.cli.common.output import printable
+from mesh.model.destinations import split_label
 
 
 def print_call_explanation(found: Mapping[str, Any], caller: str, service: str, files: Mapping[str, str]) -> None:
     """Print a call between services. `files` has the file of each proposed resource, by its name in lower case."""
+    service = found.get("Service", service)  # older agents do not send it
+    if origin := split_label(found.get("Caller", ""))[1]:
+        click.echo(printable(f"{caller} calls {service} from the {origin}, whose routing rules are not known here"))
+        click.echo(f"Protocol: {found['Protocol']}.")
+        _print_outcome(found, "")
+        return
     if found["Listeners"]:
         click.echo(f"{caller} calls {service} at {', '.join(found['Listeners'])}")
     else:
@@ -38,17 +46,38 @@ def _print_route(found: Mapping[str, Any], files: Mapping[str, str], proxy: str)
         click.echo(f"  skipped {one['Rule']}: no match for {'; or '.join(one['Why'])}")
     if found["Action"]:  # a gateway routes no request that it has rejected
         click.echo(f"  {found['Rule'] or 'default route'}: {'; '.join((found['Action'], *found['Extras']))}")
+    _print_outcome(found, proxy)
+
+
+def _print_outcome(found: Mapping[str, Any], proxy: str) -> None:
     for one in found["Destinations"]:
         instances = ", ".join(map(_instance, one["Instances"])) or "no instances"
-        click.echo(f"    {one['Percent']:g} % to {one['Target']}: {instances}")
+        click.echo(printable(f"    {one['Percent']:g} % to {one['Target']}: {instances}"))
         sent = one.get("Request")  # older agents send neither this nor Responses
         if sent and any(name.startswith("x-envoy-original-") for name in sent["Headers"]):
             click.echo(printable(f"      sent as {sent['Host']}{sent['Path']}"))
     for one in found.get("Responses", ()):
         where = f", location {one['Headers']['location']}" if "location" in one["Headers"] else ""
         click.echo(printable(f"{proxy} responds to {one['Percent']:g} % with {one['Status']}{where}."))
-    if found["Destinations"] or not found.get("Responses"):
-        click.echo(_decision(found))
+    for path in found.get("RemotePaths", ()):
+        _print_path(path)
+    failure = failing_hop(found)
+    if failure is not None and failure.hop != "authorization":
+        click.echo(printable(f"{failure.service} fails at the hop `{failure.hop}`: {failure.text}."))
+    elif found["Destinations"] or not found.get("Responses"):
+        click.echo(printable(_decision(found)))
+
+
+def _print_path(path: Mapping[str, Any]) -> None:
+    heading = f"Path from {path['Service']}:"
+    if path["GatewayMode"]:
+        standby = ", on standby for failover" if path["IsStandby"] else ""
+        heading = f"Path to {path['Service']} (mesh gateway mode {path['GatewayMode']}{standby}):"
+    click.echo(printable(heading))
+    for hop in path["Hops"]:
+        click.echo(printable(f"  {hop['Status']:<8} {hop['Name']}: {hop['Text']}"))
+        if hop["Fix"]:
+            click.echo(printable(f"           -> {hop['Fix']}"))
 
 
 def _decision(found: Mapping[str, Any]) -> str:
@@ -66,4 +95,6 @@ def _instance(given: Mapping[str, Any]) -> str:
     by = f" by sidecars on {', '.join(given['Hosts'])}" if given["Hosts"] else ""
     failover = " (failover)" if given.get("Priority") else ""
     place = " ".join(dict.fromkeys((given["Instance"], given["Address"])))  # an external endpoint has no other name
+    if given["Instance"].endswith(f" {given['Address']}"):  # its name ends in the address of its mesh gateway
+        place = given["Instance"]
     return f"{place} {given['State']}{failover}{by}{reason}"

@@ -20,6 +20,7 @@ from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.resources import Reading, name_of, read_resources
 from mesh.errors import ConfigError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import is_local
 from mesh.model.ownership import OWNER_KEY
 from mesh.resources.document import document_of
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS, kinds_named
@@ -293,9 +294,19 @@ def analyze(*, files: tuple[str, ...], of_namespace: str, output_format: str, **
 @click.command(cls=FreeCommand)
 @click.argument("url", required=False, default="")
 @click.option(
-    "-from", "caller", default="", metavar="SERVICE", help="The calling service, or SERVICE.NAMESPACE, or the gateway."
+    "-from",
+    "caller",
+    default="",
+    metavar="SERVICE",
+    help="The calling service, or SERVICE.NAMESPACE, or the gateway. A remote caller is web@dc2 or web@peer=east.",
 )
-@click.option("-to", "service", default="", metavar="SERVICE", help="The destination service.")
+@click.option(
+    "-to",
+    "service",
+    default="",
+    metavar="SERVICE",
+    help="The destination service: api, api@dc2, api@peer=east or query=NAME.",
+)
 @click.option("-client", default="", metavar="IP", help="With a URL: the address from which the request comes.")
 @click.option("-method", default="GET", show_default=True, help="The request's method.")
 @click.option("-path", default="/", show_default=True, help="The request's path, including the query.")
@@ -345,7 +356,8 @@ def explain(
     print_call_explanation(found, caller, service, files_by_name)
     is_reachable = any(one["Instances"] for one in found["Destinations"])
     unknown = [] if found["Listeners"] else [found.get("Caller", caller)]
-    tell_unknown(api, unknown if is_reachable else [*unknown, service])
+    is_remote = bool(found.get("RemotePaths")) and is_local(caller)  # the hops have described the service
+    tell_unknown(api, filter(is_local, unknown if is_reachable or is_remote else [*unknown, service]))
 
 
 def _selected(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:

@@ -8,7 +8,7 @@ from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.ends import shown_address
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.timed import NEVER
-from agent.dataplane.telemetry.metrics import ListenerMetrics
+from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
 from mesh.gateways.client_certificates import ClientChain
 from mesh.names import ServiceRef
 from mesh.proxy.handshake_failures import cause_of
@@ -21,7 +21,9 @@ Client = tuple[str, int]  # IP address and port
 class Accepted(Connection):
     """A downstream connection. `peer` is the client's IP address, and `caller` its identity after the handshake."""
 
-    __slots__ = ("_client", "_remote_address", "caller", "client_chain", "peer", "server_name", "valid_until_s")
+    __slots__ = (
+        "_client", "_remote_address", "caller", "client_chain", "peer", "remote_calls", "server_name", "valid_until_s",
+    )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket, client: Client) -> None:
         super().__init__(reactor, sock)
@@ -29,6 +31,7 @@ class Accepted(Connection):
         self._remote_address = ""  # formatted on first use
         self.peer = client[0]
         self.caller = ANONYMOUS
+        self.remote_calls: TargetMetrics | None = None  # the counters of a caller from another cluster
         self.client_chain: ClientChain | None = None  # a verified certificate from outside the mesh
         self.server_name = ""  # the SNI, if the listener reads it
         self.valid_until_s = NEVER  # the Unix time at which the client certificate expires

@@ -139,7 +139,10 @@ class HttpAcceptor(BaseAcceptor):
 
     def identify(self, accepted: HttpAccepted) -> bool:
         """Identify the caller after the TLS handshake. Return False to reject the connection."""
-        return self.tls.identify(accepted)
+        if not self.tls.identify(accepted):
+            return False
+        self.stats.identified(accepted)
+        return True
 
     def accepted_lingers(self, accepted: HttpAccepted) -> None:
         """Stop counting a connection after its last response, so that clients that are slow to close block nobody."""

@@ -1,19 +1,24 @@
 """The part of a listener that reports its traffic: metrics, access log, taps and spans."""
 
 import time
+from typing import Final
 
+from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.access_log import AccessLog
-from agent.dataplane.telemetry.metrics import ListenerMetrics, latency_bucket
+from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, latency_bucket
 from agent.dataplane.telemetry.taps import Watcher
 from agent.dataplane.telemetry.tracing import Tracer
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.model.destinations import caller_label, remote_label, split_label
 from mesh.proxy.access_log.connection import LoggedConnection
 from mesh.proxy.grpc_status import status_of_call
 from mesh.proxy.interfaces import RequestRecord
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.trace_context import TraceContext
 from mesh.proxyconfig.listener import ListenerConfig, StatsConfig
+
+REMOTE_CALLERS_MAX: Final = 256  # per listener that get their own counters; the others share one for each cluster
 
 
 def _source_labels(config: StatsConfig) -> dict[str, str]:
@@ -48,6 +53,17 @@ def target_labels(config: StatsConfig, target: TargetConfig, *, is_application: 
     }
 
 
+def _count(metrics: TargetMetrics, exchange: RequestRecord, latency_ms: float, bucket: int) -> None:
+    """Count the outcome of a request to or from another cluster."""
+    kind = exchange.status // 100
+    metrics.classes[kind] += 1
+    metrics.latency.observe(latency_ms, bucket)
+    if kind == 2 and exchange.request.http2:
+        called = status_of_call(exchange.request, exchange.response_head, exchange.trailers)
+        if called is not None:
+            metrics.called(called)
+
+
 class ListenerStats:
     """The telemetry of one listener. `tap` is None unless somebody is watching its traffic."""
 
@@ -60,6 +76,7 @@ class ListenerStats:
         self.traced_below: int | None = None  # see `Tracer.chosen_below`
         self.access_log: AccessLog | None = None
         self.tap: Watcher | None = None
+        self.remote_callers: dict[str, TargetMetrics] = {}  # by label; no sidecar of this cluster counts their calls
         self._reactor = reactor
         self._logged_statuses: frozenset[int] | None = None  # None: all
 
@@ -71,6 +88,17 @@ class ListenerStats:
         self.tracer = tracer
         self.traced_below = tracer.chosen_below(config.stats.trace_sampling)
         self.metrics.keep_routes({rule.name for host in config.router.routes.hosts for rule in host.rules})
+
+    def identified(self, accepted: Accepted) -> None:
+        """Give a connection the counters of its caller, if that is in another cluster."""
+        label = caller_label(accepted.caller)
+        if label == accepted.caller.name:
+            return
+        if label not in self.remote_callers and len(self.remote_callers) >= REMOTE_CALLERS_MAX:
+            label = remote_label("*", split_label(label)[1])
+        if label not in self.remote_callers:
+            self.remote_callers[label] = TargetMetrics({})
+        accepted.remote_calls = self.remote_callers[label]
 
     def log_connection(self, record: LoggedConnection) -> None:
         """Pass a closed TCP connection, or input that was no valid request, to the access log and to taps."""
@@ -96,6 +124,8 @@ class ListenerStats:
             target_metrics = target.metrics
             target_metrics.classes[kind] += 1
             target_metrics.latency.observe(latency_ms, bucket)
+            if exchange.imported:
+                _count(target_metrics.of_imported(exchange.imported), exchange, latency_ms, bucket)
             endpoint = target_metrics.endpoint(exchange.endpoint_host)
             endpoint.requests += 1
             if not 1 <= kind <= 4:
@@ -110,6 +140,10 @@ class ListenerStats:
             target.metrics.unserved += 1
             if exchange.flags == "UO":
                 target.metrics.overflowed += 1
+        if self.remote_callers:
+            accepted = exchange.caller
+            if isinstance(accepted, Accepted) and accepted.remote_calls is not None:
+                _count(accepted.remote_calls, exchange, latency_ms, bucket)
         if exchange.flags:
             metrics.flagged(exchange.flags)
         if exchange.request.http2:

@@ -64,6 +64,7 @@ class TcpAccepted(Accepted):
         "_ends_at",
         "_failure",
         "_idle_s",
+        "_is_counted",
         "_relay",
         "_started_at",
         "_tried",
@@ -71,6 +72,7 @@ class TcpAccepted(Accepted):
         "acceptor",
         "decision",
         "flags",
+        "imported",
         "named_endpoint",
         "server_name",
         "target",
@@ -93,6 +95,8 @@ class TcpAccepted(Accepted):
         self._ends_at = NEVER  # when it reaches its maximum duration
         self.server_name = ""  # the client's SNI, if a route or the target needs it
         self.named_endpoint: Endpoint | None = None  # the only one to try, if the SNI names an instance
+        self._is_counted = False
+        self.imported = ""  # the label of the remote service that it is counted for
         self.flags = ""
         self.decision = ""
         self.termination = ""
@@ -145,6 +149,16 @@ class TcpAccepted(Accepted):
         self._upstream = TcpDialed(self.reactor, sock, endpoint, self)
         self._upstream.begin()
 
+    def count_relay(self) -> None:
+        """Count the connection once: for its target, and for the remote service of the last endpoint that it tried."""
+        if self._is_counted:
+            return
+        self._is_counted = True
+        self.target.metrics.relays += 1
+        if self._tried and self._tried[-1].imported:
+            self.imported = self._tried[-1].imported
+            self.target.metrics.of_imported(self.imported).relays += 1
+
     def _resolved(self) -> None:
         if not self.closed:
             self._dial()
@@ -173,6 +187,7 @@ class TcpAccepted(Accepted):
 
     def far_ready(self, far: "TcpDialed") -> None:
         """Start to relay, because the upstream side is connected and verified."""
+        self.count_relay()
         relay = Relay(self, far)
         self._relay = relay
         far.relay = relay

@@ -116,11 +116,12 @@ class TcpAcceptor(BaseAcceptor):
             self.metrics.flagged("NR")
             self._close(sock, client)
             return
-        target.metrics.relays += 1
         accepted = TcpAccepted(self.reactor, sock, self, target, client)
         accepted.server_name = server_name
         accepted.named_endpoint = self.router.named_endpoint(target, server_name)
         self.accepted.add(accepted)
+        if not target.fails_over:  # otherwise its cluster is not known yet
+            accepted.count_relay()
         if context is not None:
             accepted.attach_tls(context, server_side=True)
             return
@@ -132,7 +133,12 @@ class TcpAcceptor(BaseAcceptor):
 
     def identify(self, accepted: TcpAccepted) -> bool:
         """Identify and authorize the caller after the TLS handshake. Return False to reject the connection."""
-        return self.tls.identify(accepted) and self._authorize(accepted)
+        if not self.tls.identify(accepted):
+            return False
+        self.stats.identified(accepted)
+        if accepted.remote_calls is not None:
+            accepted.remote_calls.relays += 1
+        return self._authorize(accepted)
 
     def _authorize(self, accepted: TcpAccepted) -> bool:
         return self.authorizer is None or _record(accepted, self.authorizer.authorize_connection(accepted.caller))
@@ -142,9 +148,14 @@ class TcpAcceptor(BaseAcceptor):
         self.accepted.discard(accepted)
         self.release(accepted.peer)
         self.share_count()
+        accepted.count_relay()
         if accepted.flags:
             self.metrics.flagged(accepted.flags)
             accepted.target.metrics.relays_failed += 1
+            if accepted.imported:
+                accepted.target.metrics.of_imported(accepted.imported).relays_failed += 1
+            if accepted.remote_calls is not None:
+                accepted.remote_calls.relays_failed += 1
             if accepted.flags == "UO":
                 accepted.target.metrics.overflowed += 1
         if self.stats.access_log is not None or self.stats.tap is not None:

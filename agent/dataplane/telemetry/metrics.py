@@ -214,11 +214,14 @@ class EndpointMetrics:
 
 
 class TargetMetrics:
-    """The statistics of one target, over all its endpoints. `number` is unique within the process."""
+    """The statistics of one target, over all its endpoints. `number` is unique within the process.
+
+    `imported` has the part of the outcomes that the endpoints of each remote service account for, by its label.
+    """
 
     __slots__ = (
         "active", "calls_failed", "calls_refused", "classes", "connect_failures", "connections", "connections_active",
-        "endpoints", "healthy", "identity_failures", "labels", "latency", "not_http", "number", "overflow",
+        "endpoints", "healthy", "identity_failures", "imported", "labels", "latency", "not_http", "number", "overflow",
         "overflowed", "pending", "relays", "relays_failed", "requests", "resets", "retries", "total", "unserved",
     )  # fmt: skip
 
@@ -247,6 +250,14 @@ class TargetMetrics:
         self.healthy = 0
         self.total = 0
         self.endpoints: dict[str, EndpointMetrics] = {}  # by address and port
+        self.imported: dict[str, TargetMetrics] = {}
+
+    def of_imported(self, label: str) -> "TargetMetrics":
+        """Return the counters of one remote service."""
+        found = self.imported.get(label)
+        if found is None:
+            found = self.imported[label] = TargetMetrics({})
+        return found
 
     def called(self, status: bytes) -> None:
         """Count the gRPC status of a response whose HTTP status was 200."""

@@ -10,24 +10,22 @@ from mesh.signals.memory import Counted
 
 
 def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
-    """Yield the calls to mesh services and gateways, and those denied here. Unused targets are omitted."""
+    """Yield the calls to mesh services and gateways, those from other clusters, and those denied here."""
     for acceptor in acceptors:
         service, target = acceptor.stats.service_name, acceptor.target
         is_http = isinstance(acceptor, HttpAcceptor)
-        authorizer = acceptor.authorizer
+        authorizer, protocol = acceptor.authorizer, "http" if is_http else "tcp"
         if isinstance(acceptor, HttpAcceptor) and acceptor.edge is not None:
             yield from _received(target.metrics.number, service, acceptor.metrics)
         elif authorizer is not None:
             for source, denied in tuple(authorizer.edges.denied.items()):
                 ends = (authorizer.caller, authorizer.service) if authorizer.caller else (source, service)
-                yield Counted(target.metrics.number, *ends, "http" if is_http else "tcp", Counts(denied=denied))
+                yield Counted(target.metrics.number, *ends, protocol, Counts(denied=denied))
+        for source, metrics in tuple(acceptor.stats.remote_callers.items()):
+            yield Counted(metrics.number, source, service, protocol, _counts(metrics, is_http=is_http))
         for routed in tuple(acceptor.router.targets.values()):
-            destination, metrics = routed.config.service, routed.metrics
-            if destination and is_http:
-                yield from _asked(service, destination, metrics)
-            elif destination and metrics.relays:
-                counts = Counts(metrics.relays, metrics.relays_failed, overflowed=metrics.overflowed)
-                yield Counted(metrics.number, service, destination, "tcp", counts)
+            if destination := routed.config.imported or routed.config.service:
+                yield from _asked(service, destination, routed.metrics, is_http=is_http)
 
 
 def _received(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[Counted]:
@@ -43,16 +41,27 @@ def _received(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[C
         yield Counted(number, "", gateway, "http", counts)
 
 
-def _asked(source: str, destination: str, metrics: TargetMetrics) -> Iterator[Counted]:
+def _asked(source: str, destination: str, metrics: TargetMetrics, *, is_http: bool) -> Iterator[Counted]:
+    """Yield the calls that each remote service got, and the rest as those of the target's own service."""
+    protocol, rest = "http" if is_http else "tcp", _counts(metrics, is_http=is_http)
+    if not rest.requests:
+        return
+    for label, part in tuple(metrics.imported.items()):
+        counts = _counts(part, is_http=is_http)
+        rest = rest.since(counts)
+        yield Counted(part.number, source, label, protocol, counts)
+    yield Counted(metrics.number, source, destination, protocol, rest)
+
+
+def _counts(metrics: TargetMetrics, *, is_http: bool) -> Counts:
+    if not is_http:
+        return Counts(metrics.relays, metrics.relays_failed, overflowed=metrics.overflowed)
     unsent = metrics.unserved + metrics.not_http
-    requests = sum(metrics.classes) + unsent
-    if requests:
-        counts = Counts(
-            requests=requests,
-            failed=metrics.classes[0] + metrics.classes[5] + unsent + metrics.calls_failed,
-            refused=metrics.classes[4] + metrics.calls_refused,
-            latencies=trimmed(metrics.latency.counts),
-            overflowed=metrics.overflowed,
-            not_http=metrics.not_http,
-        )
-        yield Counted(metrics.number, source, destination, "http", counts)
+    return Counts(
+        requests=sum(metrics.classes) + unsent,
+        failed=metrics.classes[0] + metrics.classes[5] + unsent + metrics.calls_failed,
+        refused=metrics.classes[4] + metrics.calls_refused,
+        latencies=trimmed(metrics.latency.counts),
+        overflowed=metrics.overflowed,
+        not_http=metrics.not_http,
+    )

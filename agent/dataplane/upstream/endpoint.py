@@ -30,7 +30,7 @@ class Endpoint:
     """
 
     __slots__ = (
-        "_failing", "active", "address", "ewma", "gate", "healthy", "host", "hosts", "id",
+        "_failing", "active", "address", "ewma", "gate", "healthy", "host", "hosts", "id", "imported",
         "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority", "record", "refuses_quick_curve",
         "removed", "server_name", "spiffe_id", "suspension", "target", "unanswered", "weight",
     )  # fmt: skip
@@ -44,6 +44,7 @@ class Endpoint:
         self.port = config.port
         self.mesh_sni = config.server_name  # replaces the target's, for a gateway or a remote cluster
         self.spiffe_id = config.spiffe_id
+        self.imported = config.imported
         self.place = f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
         # The key in hash tables. The endpoints behind a mesh gateway share its address.
         self.host = config.id if VIA in config.id else self.place
@@ -120,6 +121,7 @@ class Endpoint:
         """Assign an attempt to this endpoint and count it as active."""
         attempt.endpoint = self
         attempt.endpoint_host = self.place
+        attempt.imported = self.imported
         self.active += 1
         self.target.breaker.requests += 1
         if self.ewma is not None:

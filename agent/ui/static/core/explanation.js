@@ -2,22 +2,31 @@
 /** The explanation of a request: the matching route, its destinations and the authorization decision. */
 
 import { h } from "./dom.js";
+import { clusterOf } from "./judge.js";
 import { state } from "./parts.js";
 import { name, visible } from "./text.js";
 
 /** @typedef {import("./page.js").Page} Page */
 /** @typedef {{source: string, destination: string, method?: string, path?: string, header?: string}} Asked */
 
+/** @type {Record<string, import("./parts.js").Tone>} */
+const HOP_TONES = { ok: "well", warning: "warning", failed: "failing", unknown: "unknown" };
+
 /** @param {Page} page @param {Asked} asked @param {any} found the agent's explanation */
-export function explanation(page, { source, destination }, found) {
+export function explanation(page, { source, destination: asked }, found) {
+  const [destination, from] = [found.Service || asked, clusterOf(found.Caller)];
+  const paths = found.RemotePaths ?? [];
   const rules = found.SaidBy.length ? [". Routing rules: ", found.SaidBy.map((/** @type {string} */ one, /** @type {number} */ at) => [at > 0 && ", ", name(one)])] : ". No routing rules apply";
   return h(
     "ol",
     { class: "steps" },
-    h("li", null, found.Listeners.length ? `${visible(source)} calls ${visible(destination)} at ${found.Listeners.join(", ")}.` : [state("warning", `${visible(source)} has no such upstream`), ": its sidecar has no listener for ", name(destination), "."]),
-    h("li", null, `Protocol: ${found.Protocol}`, rules, "."),
-    found.Passed.map((/** @type {any} */ one) => h("li", { class: "passed" }, "Rule ", name(one.Rule), ` does not match. It requires ${visible(one.Why.join("; or "))}.`)),
-    h("li", null, h("strong", null, found.Rule ? ["Rule ", name(found.Rule), " matches"] : found.Passed.length ? "No rule matches" : "Default route"), `: ${visible([found.Action, ...found.Extras].join("; "))}.`, destinations(found.Destinations)),
+    from ? h("li", null, name(source), " calls ", name(destination), " from the ", name(from), ", whose routing rules are not known here.", destinations(found.Destinations)) : [
+      h("li", null, found.Listeners.length ? `${visible(source)} calls ${visible(destination)} at ${found.Listeners.join(", ")}.` : [state("warning", `${visible(source)} has no such upstream`), ": its sidecar has no listener for ", name(destination), "."]),
+      h("li", null, `Protocol: ${found.Protocol}`, rules, "."),
+      found.Passed.map((/** @type {any} */ one) => h("li", { class: "passed" }, "Rule ", name(one.Rule), ` does not match. It requires ${visible(one.Why.join("; or "))}.`)),
+      h("li", null, h("strong", null, found.Rule ? ["Rule ", name(found.Rule), " matches"] : found.Passed.length ? "No rule matches" : "Default route"), `: ${visible([found.Action, ...found.Extras].join("; "))}.`, destinations(found.Destinations)),
+    ],
+    paths.map(remotePath),
     found.Responses.map((/** @type {any} */ one) => h("li", null, `The caller's sidecar responds to ${one.Percent} % with ${one.Status}`, one.Headers.location && `, location ${visible(one.Headers.location)}`, ".")),
     (found.Destinations.length > 0 || found.Responses.length === 0) && h(
       "li",
@@ -26,9 +35,16 @@ export function explanation(page, { source, destination }, found) {
         ? state("warning", "The decision is not shown")
         : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : found.Protocol === "tcp" ? "Denied (connection closed)" : `Denied (${found.Status})`),
       `: ${visible(found.Reason)}. `,
-      h("a", { href: page.link(["intentions", destination], { source }) }, "Intentions for ", name(destination)),
+      !clusterOf(destination) && h("a", { href: page.link(["intentions", destination], { source }) }, "Intentions for ", name(destination)),
     ),
   );
+}
+
+/** Render the hops to a service of another cluster, or from a caller in one. @param {any} path */
+function remotePath({ Service, Hops, GatewayMode, IsStandby }) {
+  const hop = (/** @type {any} */ one) => h("li", null, state(HOP_TONES[one.Status], `${one.Name} (${one.Status})`), `: ${visible(one.Text)}.`, one.Fix && ` Next step: ${visible(one.Fix)}`);
+  const details = GatewayMode && ` (mesh gateway mode ${GatewayMode}${IsStandby ? ", on standby for failover" : ""})`;
+  return h("li", null, GatewayMode ? "Path to " : "Path from ", name(Service), details, ":", h("ul", null, Hops.map(hop)));
 }
 
 /** @param {any[]} all */

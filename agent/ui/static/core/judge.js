@@ -37,16 +37,22 @@ export function ofHealth(service) {
   return service.Critical || service.Warning || service.Why ? "warning" : "well";
 }
 
+/** Return the cluster of a name such as `api@dc2` or `api@peer=east` in words, or "" for a local service. @param {string} name */
+export function clusterOf(name) {
+  const [, peer, cluster] = /@(peer=)?(.+)$/.exec(name) ?? [];
+  return cluster ? `${peer ? "peer" : "datacenter"} ${cluster}` : "";
+}
+
 /**
- * Return the called services that are not in the catalog and whose calls all fail. A service outside the catalog that does
- * respond is external or in another datacenter.
+ * Return the called local services that are not in the catalog and whose calls all fail. A service outside the catalog that
+ * does respond is external.
  * @param {Service[]} services @param {Golden[]} totals the metrics of each service, with its `Name`
  * @returns {Set<string>}
  */
 export function unregistered(services, totals) {
   const failing = totals.filter((one) => one.Requests && one.Failed >= one.Requests).map((one) => /** @type {any} */ (one).Name);
   const registered = new Set(failing.length ? services.map((service) => service.Name.toLowerCase()) : []);
-  return new Set(failing.filter((name) => !registered.has(name.toLowerCase())));
+  return new Set(failing.filter((name) => !registered.has(name.toLowerCase()) && !clusterOf(name)));
 }
 
 /**

@@ -5,7 +5,7 @@ import "../graph/picture.js";
 
 import { h } from "../core/dom.js";
 import { rate, whole } from "../core/format.js";
-import { ofCalls, ofHealth, rank, unregistered, worst } from "../core/judge.js";
+import { clusterOf, ofCalls, ofHealth, rank, unregistered, worst } from "../core/judge.js";
 import { matching, table } from "../core/table.js";
 import { name } from "../core/text.js";
 import { columns, problems, share } from "./calls.js";
@@ -84,7 +84,7 @@ function picture(page, calls, troubles, centre) {
       name: one || OUTSIDE,
       role,
       tone: worst(ofHealth(health.get(one)), ofCalls(inbound), inbound?.Denied || role ? "warning" : "unknown"),
-      text: inbound?.Requests ? summary(inbound, role, isFew) : sending.has(one) ? "outbound only" : "idle",
+      text: inbound?.Requests ? summary(inbound, role, isFew) : sending.has(one) ? (clusterOf(one) ? "remote caller" : "outbound only") : "idle",
       href: page.link(one ? ["services", one] : ["services"]),
       isCentre: one === centre,
     };

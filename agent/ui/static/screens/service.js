@@ -4,7 +4,7 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { troubles } from "../core/judge.js";
+import { clusterOf, troubles } from "../core/judge.js";
 import { facts, state, tabs, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { settings } from "../core/settings.js";
@@ -44,7 +44,7 @@ export const screen = {
   title: (page) => page.params.name,
   reads: (page) => READS[tabOf(page)](page, page.params.name),
   tabs: (page) =>
-    tabs("About this service", [
+    tabs("About this service", clusterOf(page.params.name) ? [] : [
       ...Object.entries(TABS).map(([tab, text]) => ({ text, href: page.link(["services", page.params.name, tab]), isOpen: tab === tabOf(page) })),
       { text: "Intentions", href: page.link(["intentions", page.params.name]), isOpen: false },
     ]),
@@ -60,7 +60,7 @@ function overview(page, service) {
   const trouble = found.find((one) => one.service === service);
   if (!known && !calls.length) return h("p", { class: "none" }, "Service ", name(service), " does not exist, or your token cannot read it.");
   return [
-    trouble ? h("section", { class: "verdict" }, describe(page, trouble)) : h("p", null, known ? state("well", "Healthy") : state("unknown", "Not registered in this datacenter")),
+    trouble ? h("section", { class: "verdict" }, describe(page, trouble)) : h("p", null, known ? state("well", "Healthy") : state("unknown", clusterOf(service) ? ["In the ", name(clusterOf(service))] : "Not registered in this datacenter")),
     facts([
       ["Instances", known && whole(known.Instances)],
       known?.Kind?.endsWith("-gateway") ? ["Kind", known.Kind] : ["Protocol", known?.Protocol],

@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { counted, rate, whole } from "../core/format.js";
-import { ofCalls } from "../core/judge.js";
+import { clusterOf, ofCalls } from "../core/judge.js";
 import { state, time, when } from "../core/parts.js";
 import { name } from "../core/text.js";
 import { share } from "./calls.js";
@@ -50,7 +50,7 @@ export function describe(page, trouble) {
       "article",
       { key: service, class: tone },
       h("h2", null, state(tone, link(service)), " is not registered, and all calls to it fail"),
-      h("p", null, "Register it, or correct the name in its callers’ upstreams. If it is external or in another datacenter, check it there. ", callers),
+      h("p", null, "Register it, or correct the name in its callers’ upstreams. If it is external, check it there. ", callers),
     );
   }
   const isFailing = ofCalls(calls) === "failing" || ofCalls(calls) === "warning";
@@ -64,7 +64,8 @@ export function describe(page, trouble) {
       "p",
       null,
       since && ["Since ", time(since), " (", when(since), "). "],
-      begins ? (isFailing ? "Likely root cause: none of its upstreams is failing. " : "") : ["Failing upstreams: ", list(beyond, link), ". "],
+      clusterOf(service) && affected.length > 0 && ["It is in the ", name(clusterOf(service)), ". ", h("a", { href: page.link(["explain"], { source: affected[0], destination: service }) }, "Find the hop that fails"), ". "],
+      begins ? (isFailing && !clusterOf(service) ? "Likely root cause: none of its upstreams is failing. " : "") : ["Failing upstreams: ", list(beyond, link), ". "],
       callers,
     ),
   );

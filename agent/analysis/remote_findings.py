@@ -1,0 +1,61 @@
+"""Routes and intentions that name a datacenter, a peer or an export that does not exist."""
+
+from collections.abc import Iterable
+
+from agent.analysis.located import Located
+from agent.sidecars.remote_reads import PEER_SERVICES
+from agent.state.backend import Backend
+from mesh.model.destinations import remote_label, split_label
+from mesh.model.intention import WILDCARD, Intention, split_source
+from mesh.model.peering import is_exported
+from mesh.model.query import ReadOptions
+from mesh.model.remotes import Origin
+from mesh.names import fold
+from mesh.traffic.chain import Chain, imported_services
+from mesh.traffic.external_hosts import shown
+
+Problem = tuple[str, str, str, str]  # the code, subject, text and advice of a finding
+
+
+async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions: Iterable[Intention]) -> list[Problem]:
+    """Check the remote targets of the chains, and the intentions for the callers of peers."""
+    labels = dict.fromkeys((shown(chain.service), label) for chain in chains for label in imported_services(chain))
+    # A replicated intention may be meant for a peer of the primary.
+    rules = [one for one in intentions if split_source(one.source)[0] and not one.is_replicated]
+    if not labels and not rules:
+        return []
+    located = Located(backend)
+    await located.read_remotes()
+    clusters = {one.origin: one for one in located.remotes.clusters}
+    unexported: set[str] = set()
+    if trusted := {origin for origin, one in clusters.items() if origin.peer and one.roots_pem}:
+        imports = await backend.read(PEER_SERVICES, ReadOptions())
+        known = {fold(remote_label(one.name, one.origin)) for one in imports.value}
+        of_peers = (label for _service, label in labels if split_label(label)[1] in trusted)
+        unexported = set() if imports.meta.is_less else {label for label in of_peers if fold(label) not in known}
+    found: list[Problem] = []
+    for service, label in labels:
+        name, origin = split_label(label)
+        if origin not in clusters:
+            found.append(_unknown(service, origin, f"{label} has no endpoints"))
+        elif label in unexported:
+            text = f"the {origin} does not export {name}, so {label} has no endpoints"
+            found.append(("not-imported", service, text, "export the service in the peer, or correct its name"))
+    for rule in rules:
+        origin, subject = Origin(peer=split_source(rule.source)[0]), f"{rule.source} => {rule.destination}"
+        if origin not in clusters:
+            found.append(_unknown(subject, origin, "this intention matches no caller"))
+        elif (
+            rule.action != "deny"
+            and rule.destination != WILDCARD
+            and not is_exported(clusters[origin].exported, rule.destination)
+        ):
+            text = f"{rule.destination} is not exported to the {origin}, so its sidecars reject the peer's callers"
+            advice = f"mesh services export -name {rule.destination} -consumer-peers {origin.peer}"
+            found.append(("not-exported", subject, text, advice))
+    return found
+
+
+def _unknown(subject: str, origin: Origin, effect: str) -> Problem:
+    command = "mesh peering list" if origin.peer else "mesh members -wan"
+    return "unknown-cluster", subject, f"the {origin} is unknown, so {effect}", f"compare the name with `{command}`"

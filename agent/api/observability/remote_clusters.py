@@ -1,0 +1,53 @@
+"""/v1/mesh/remote-clusters: the other datacenters and the peers, as this datacenter knows them. Not in Consul."""
+
+from collections.abc import Sequence
+from typing import TypedDict
+
+from agent.api.common.family import StateFamily
+from agent.http.request import READ, ApiRequest, ApiResponse, Route
+from mesh.model.query import ListRemoteClusters
+from mesh.model.remotes import RemoteCluster
+
+
+class RemoteClusterRow(TypedDict):
+    """The state of the link to another datacenter or to a peer."""
+
+    Name: str
+    IsPeer: bool
+    TrustDomain: str
+    IsTrusted: bool
+    Gateways: int
+    HealthyGateways: int
+    Problem: str
+
+
+class RemoteClustersApi(StateFamily):
+    """The endpoint for remote clusters."""
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route(
+                "GET",
+                "/v1/mesh/remote-clusters",
+                self._list,
+                query=READ,
+                summary="List the other datacenters and the peers, with their trust, mesh gateways and problems",
+                answer=list[RemoteClusterRow],
+            ),
+        )
+
+    async def _list(self, request: ApiRequest) -> ApiResponse:
+        clusters, result = await self._read(request, ListRemoteClusters())
+        return result.response([_row(one) for one in clusters])
+
+
+def _row(cluster: RemoteCluster) -> RemoteClusterRow:
+    return {
+        "Name": cluster.origin.peer or cluster.origin.datacenter,
+        "IsPeer": bool(cluster.origin.peer),
+        "TrustDomain": cluster.trust_domain,
+        "IsTrusted": bool(cluster.roots_pem),
+        "Gateways": len(cluster.gateways),
+        "HealthyGateways": sum(one.healthy for one in cluster.gateways),
+        "Problem": cluster.problem,
+    }
