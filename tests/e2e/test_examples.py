@@ -11,21 +11,31 @@ from tests.support.needs import needs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.interop]
 
-_VM = Path(__file__).parents[2] / "examples" / "vm"
+_EXAMPLES = Path(__file__).parents[2] / "examples"
+_VM = _EXAMPLES / "vm"
 
 
-@needs("ip", "curl", "bash", as_root=True)
-def test_five_hosts_become_an_encrypted_mesh() -> None:
+def run_on_namespaces(example: Path, timeout_s: float) -> None:
     result = subprocess.run(
-        [str(_VM / "on-namespaces")],
+        [str(example / "on-namespaces")],
         env={**os.environ, "MESH": str(Path(sys.executable).with_name("mesh"))},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=180,
+        timeout=timeout_s,
     )
     assert result.returncode == 0, result.stdout + result.stderr
     assert "All checks passed" in result.stdout
+
+
+@needs("ip", "curl", "bash", as_root=True)
+def test_five_hosts_become_an_encrypted_mesh() -> None:
+    run_on_namespaces(_VM, 180)
+
+
+@needs("ip", "nft", "curl", "bash", as_root=True)
+def test_two_datacenters_call_each_other_through_a_firewall() -> None:
+    run_on_namespaces(_EXAMPLES / "datacenters", 400)
 
 
 @needs("systemd-analyze")

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from agent.dataplane.downstream.builder import Acceptor
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
+from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
 from mesh.signals.counts import Counts, trimmed
 from mesh.signals.memory import Counted
@@ -12,6 +13,8 @@ from mesh.signals.memory import Counted
 def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
     """Yield the calls to mesh services and gateways, those from other clusters, and those denied here."""
     for acceptor in acceptors:
+        if isinstance(acceptor, TcpAcceptor) and acceptor.router.sni_index is not None:
+            continue  # the sidecars at both ends count the calls that a mesh gateway relays
         service, target = acceptor.stats.service_name, acceptor.target
         is_http = isinstance(acceptor, HttpAcceptor)
         authorizer, protocol = acceptor.authorizer, "http" if is_http else "tcp"

@@ -4,6 +4,7 @@ import contextlib
 import socket
 from collections import Counter
 
+import pytest
 import trio
 from msgspec.structs import replace
 
@@ -18,6 +19,7 @@ from tests.support.managed_sidecars import settle
 from tests.support.manifest_mesh import manifest_mesh
 
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+DENY_WEB = {"Name": "web", "Action": "deny"}
 THROUGH_GATEWAYS = {**HTTP, "MeshGateway": {"Mode": "remote"}}
 
 
@@ -149,6 +151,32 @@ async def test_connections_pass_any_number_of_dead_hosts(autojump_clock):
             (await dc1.add_silent("api", f"dead-{number}")).close()
         await dc1.apply(FAILOVER)
         assert await served(dc1) == {"dc2-0": 8}
+
+
+def edges(mesh):
+    """Return the requests and the denials that the worker has counted, by source and destination."""
+    requests, denied = Counter(), Counter()
+    for row in mesh.tables.counted():
+        requests[row.source, row.destination] += row.counts.requests
+        denied[row.source, row.destination] += row.counts.denied
+    return +requests, +denied
+
+
+@pytest.mark.parametrize("protocol", [(HTTP,), ()])
+async def test_each_side_counts_a_remote_service_apart_from_the_local_one(autojump_clock, protocol):
+    async with datacenters(0, 1) as (dc1, dc2):
+        await dc1.add("api", "near")
+        await dc2.add("web", calls=("api",))
+        await dc2.apply(*protocol)
+        await dc1.apply(*protocol, FAILOVER)
+        await served(dc1, 2)
+        await dc1.remove("near")
+        await served(dc1, 3)
+        await served(dc2, 1)
+        assert edges(dc1) == ({("web", "api"): 2, ("web", "api@dc2"): 3}, {})
+        await dc2.apply(*protocol, {"Kind": "service-intentions", "Name": "api", "Sources": [DENY_WEB]})
+        await served(dc1, 1)
+        assert edges(dc2) == ({("web", "api"): 1, ("web@dc1", "api"): 4}, {("web@dc1", "api"): 1})
 
 
 async def test_gateways_spread_requests_and_a_dead_one_costs_nothing(autojump_clock):

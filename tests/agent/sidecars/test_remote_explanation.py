@@ -137,7 +137,7 @@ async def test_older_local_servers_are_the_failing_hop():
 
     async def older(query, options):
         if isinstance(query, REMOTE_QUERIES):
-            raise unknown_to_server(type(query).__name__)
+            raise unknown_to_server("query", type(query).__name__)
         return await read(query, options)
 
     backend.read = older

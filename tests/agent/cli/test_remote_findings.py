@@ -1,0 +1,65 @@
+"""`mesh check`, `stat` and `explain` report other datacenters and peers, and the hop at which their calls fail."""
+
+import pytest
+
+from agent.cli.common.failing_hops import FailingHop, failing_hop
+from agent.cli.diagnosis.findings import Overview
+from agent.cli.diagnosis.remote_findings import Peering, RemoteCluster, of_remote_clusters
+from agent.cli.diagnosis.traffic_findings import of_traffic
+from agent.cli.observability import signals_view
+from agent.cli.observability.signals_view import EdgeRow, ServiceRow, Traffic
+from mesh.federation import import_problem
+
+EDGE = EdgeRow(source="web", destination="api@dc2", requests=10, failed=10)
+TRAFFIC = Traffic(60, (), (EDGE,), (ServiceRow(name="api@dc2", requests=10, failed=10),))
+
+
+class Server:
+    def __init__(self, name, *, alive=True, formats=0, cluster_id=""):
+        self.name, self.alive, self.formats, self.cluster_id = name, alive, formats, cluster_id
+
+
+@pytest.mark.parametrize(
+    ("servers", "level", "fix"),
+    [
+        ([Server("a", alive=False)], "failure", "ports 8300 and 8302"),
+        ([Server("a")], "warning", "upgrade the servers of dc2"),
+        ([Server("a", cluster_id="1"), Server("b", cluster_id="2")], "failure", "stop one cluster"),
+    ],
+)
+def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
+    problem = import_problem(servers)
+    (found,) = of_remote_clusters([RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=problem)], ())
+    assert (found.name, found.level) == ("datacenter dc2", level)
+    assert problem in found.text
+    assert fix in found.mend
+
+
+@pytest.mark.parametrize(
+    ("state", "problem", "level"),
+    [("ACTIVE", "", "well"), ("ACTIVE", "skipped", "warning"), ("FAILING", "refused", "failure"), ("PENDING", "", "warning")],
+)
+def test_a_peering_is_reported_once_also_without_permission_to_read_it(state, problem, level):
+    cluster = RemoteCluster("east", is_peer=True, is_trusted=True, problem=problem)
+    (found,) = of_remote_clusters([cluster], [Peering("east", state, problem)])
+    assert (found.level, bool(found.mend)) == (level, level != "well")
+    assert [one.text for one in of_remote_clusters([cluster], ())] == ([problem] if problem else [])
+
+
+def test_failing_remote_calls_name_their_hop_and_are_no_misspelled_upstream():
+    hop = FailingHop("api@dc2", "remote gateway", "dc2 has no mesh gateway", "start one")
+    (found,) = of_traffic(TRAFFIC, Overview(()), (), lambda _: (), lambda *_: hop)
+    assert found.text.endswith("api@dc2 fails at the hop `remote gateway`: dc2 has no mesh gateway")
+    (found,) = of_traffic(TRAFFIC, Overview(()), (), lambda _: ())
+    assert "mesh explain -from web -to api@dc2" in found.mend
+    assert signals_view.services_table(TRAFFIC, signals_view.Overview(())).rows[0].cells[-1] == "in the datacenter dc2"
+
+
+def test_a_call_fails_only_if_no_path_in_use_works():
+    def path(status, *, is_standby=False):
+        hop = {"Name": "cluster", "Status": status, "Text": "text", "Fix": "fix"}
+        return {"Service": "api@dc2", "IsStandby": is_standby, "Hops": [hop]}
+
+    assert failing_hop({"RemotePaths": [path("failed")]}) == ("api@dc2", "cluster", "text", "fix")
+    assert failing_hop({"RemotePaths": [path("failed"), path("unknown")]}) is None
+    assert failing_hop({"RemotePaths": [path("failed", is_standby=True)]}) is None
