@@ -192,8 +192,8 @@ class SidecarIdentity:
                 _verify(chain, bundle, now_s)
             if bundle.peer and svid.workload is not None:
                 svid = replace(svid, workload=peer_caller(bundle.peer, svid.workload.name))
-            elif bundle is not self._own and svid.workload is not None:
-                svid = replace(svid, workload=replace(svid.workload, datacenter=bundle.datacenter))
+            elif bundle is self._own and svid.workload is not None:  # only a remote caller has a datacenter
+                svid = replace(svid, workload=replace(svid.workload, datacenter=""))
             self._judged[key] = svid
             if len(self._judged) > IDENTITIES_MAX:
                 self._judged.popitem(last=False)

@@ -37,7 +37,12 @@ def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
 
 @pytest.mark.parametrize(
     ("state", "problem", "level"),
-    [("ACTIVE", "", "well"), ("ACTIVE", "skipped", "warning"), ("FAILING", "refused", "failure"), ("PENDING", "", "warning")],
+    [
+        ("ACTIVE", "", "well"),
+        ("ACTIVE", "skipped", "warning"),
+        ("FAILING", "refused", "failure"),
+        ("PENDING", "", "warning"),
+    ],
 )
 def test_a_peering_is_reported_once_also_without_permission_to_read_it(state, problem, level):
     cluster = RemoteCluster("east", is_peer=True, is_trusted=True, problem=problem)
