@@ -7,8 +7,10 @@ from msgspec.structs import replace
 from agent.analysis.changes import traffic_changes
 from agent.analysis.explanation import ExplainedRequest, explain
 from agent.analysis.findings import analyse
+from agent.analysis.gateway_state import GatewayReader
 from agent.analysis.inbound_explanation import explain_inbound
 from agent.analysis.remote_calls import WAN_WAIT_S
+from agent.analysis.url_explanation import explain_url
 from agent.rpc.failures import unknown_to_server
 from agent.rpc.traffic_calls import EdgesGathered
 from agent.sidecars.remote_reads import REMOTE_QUERIES
@@ -19,6 +21,7 @@ from mesh.model.command import ConfigEntrySet, FormatsBegin, ImportsApply, Prepa
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.model.prepared_query import Failover, PreparedQuery, ServiceQuery
+from mesh.model.query import ReadOptions
 from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteCluster
 from mesh.proxy.target_report import EndpointReport, TargetReport
 from tests.support.peerings import exports
@@ -222,3 +225,20 @@ async def test_a_diff_shows_the_order_of_a_failover():
     proposed = [failover({"Datacenter": "dc2"}, {"Peer": "east"})]
     (change,) = await traffic_changes(await site(), proposed, datacenter="dc1")
     assert change.after == ("requests to api: sent to api, then api@dc2, then api@peer=east",)
+
+
+@pytest.mark.parametrize(("service", "paths", "status"), [("api", [], 200), ("api@dc2", ["api@dc2"], 403)])
+async def test_a_url_is_followed_through_a_gateway_to_its_cluster(service, paths, status):
+    listeners = [{"Port": 8080, "Protocol": "tcp", "Services": [{"Name": service}]}]
+    gateway = ConfigEntry("ingress-gateway", "edge", {"Listeners": listeners})
+    deny = ConfigEntry("service-intentions", "api", {"Sources": [{"Name": "edge", "Action": "deny"}]})
+    backend = await site(cluster(), imported(), LOCAL_API, gateway, there=[deny])
+
+    async def gather(_name):
+        return EdgesGathered((), (), ())
+
+    state = await GatewayReader("dc1", lambda: 0.0).read(backend, ReadOptions())
+    asked = ExplainedRequest("", "", url="tcp://edge.example:8080")
+    found = await explain_url(backend, state, asked, (), datacenter="dc1", default_allow=True, gather=gather)
+    assert ([one.service for one in found.remote_paths], found.admission.status) == (paths, status)
+    assert len(found.destinations[0].instances) == 1
