@@ -1,10 +1,11 @@
 """A server's cluster ID, which comes from its Raft log.
 
-Servers advertise the ID in gossip, so that two clusters never merge by accident. They also save it in the Raft data
-directory.
+Servers advertise the ID in LAN gossip, so that two clusters never merge by accident, and in WAN gossip, so that two
+datacenters with one name are noticed. They also save it in the Raft data directory.
 """
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
 import trio
@@ -33,7 +34,7 @@ class ClusterIdentity:
         node_id: str,
         store: Store,
         watches: Watches,
-        gossip: GossipDriver,
+        pools: Sequence[GossipDriver],
         servers: ServerList,
         leadership: Leadership,
         raft_folder: Path | None,
@@ -43,7 +44,7 @@ class ClusterIdentity:
         self._node_id = node_id
         self._store = store
         self._watches = watches
-        self._gossip = gossip
+        self._pools = pools
         self._servers = servers
         self._leadership = leadership
         self._raft_folder = raft_folder
@@ -89,7 +90,8 @@ class ClusterIdentity:
             cluster_id, level = wanted
             if cluster_id != self._cluster_id:
                 self._cluster_id = cluster_id
-                self._gossip.set_tags({**self._gossip.local_member().tags, CLUSTER_TAG: cluster_id})
+                for pool in self._pools:
+                    pool.set_tags({**pool.local_member().tags, CLUSTER_TAG: cluster_id})
             if self._raft_folder is not None:
                 datacenter = self._servers.datacenter
                 await trio.to_thread.run_sync(note_cluster, self._raft_folder, datacenter, cluster_id, level)

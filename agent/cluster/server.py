@@ -153,7 +153,7 @@ class ServerCluster(Cluster):
             node_id=node_id,
             store=self.store,
             watches=self.watches,
-            gossip=self.gossip,
+            pools=[self.gossip] if self.wan is None else [self.gossip, self.wan.gossip],
             servers=self.servers,
             leadership=self.leadership,
             raft_folder=config.raft_folder,

@@ -33,7 +33,9 @@ class Importer:
         self._changed = trio.Event()
 
     def members_changed(self) -> None:
-        """Check whether a datacenter has joined or left."""
+        """Check whether a datacenter has joined or left, and whether its servers may still be asked."""
+        for link, _ in self._links.values():
+            link.check_servers()
         self._seen.update(self._datacenters())
         self._changed.set()
 

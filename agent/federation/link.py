@@ -56,6 +56,12 @@ class Link:
         self._received: dict[str, tuple[ServiceHealth, ...] | None] = {}  # not stored yet; None removes the service
         self._has_news = trio.Event()
         self._is_reachable = trio.Event()
+        self._roots_query = trio.CancelScope()
+
+    def check_servers(self) -> None:
+        """Report a problem with the datacenter's servers now, instead of when the blocking query returns."""
+        if self._is_reachable.is_set() and self._servers_problem():
+            self._roots_query.cancel()
 
     def want(self, service: str) -> None:
         """Import a service, or go on importing it."""
@@ -94,23 +100,28 @@ class Link:
         self._require_servers()
         return answer
 
+    def _servers_problem(self) -> str:
+        return import_problem(self._federation.servers(self._origin.datacenter), self._cluster.trust_domain)
+
     def _require_servers(self) -> None:
-        if problem := import_problem(self._federation.servers(self._origin.datacenter), self._cluster.trust_domain):
+        if problem := self._servers_problem():
             raise DatacenterAway(problem)
 
     async def _follow_roots(self) -> None:
         """Follow the CA roots. This query also shows whether the datacenter is reachable."""
 
         async def read(options: ReadOptions) -> Answer[CaRoots]:
-            try:
-                # After a failure, do not block: the other queries wait for this result.
-                at_once = replace(options, min_index=0)
-                answer = await self._read(GetCaRoots(), options if self._is_reachable.is_set() else at_once)
-            except MeshError as error:
-                self._set_problem(str(error))
-                raise
-            self._set_problem("")
-            return answer
+            # After a failure, do not block: the other queries wait for this result.
+            options = options if self._is_reachable.is_set() else replace(options, min_index=0)
+            while True:
+                with trio.CancelScope() as self._roots_query:
+                    try:
+                        answer = await self._read(GetCaRoots(), options)
+                    except MeshError as error:
+                        self._set_problem(str(error))
+                        raise
+                    self._set_problem("")
+                    return answer
 
         await follow_reads(read, self._take_roots, name=str(self._origin), rng=self._federation.rng)
 

@@ -133,6 +133,8 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     leader = queries.leader()
     yield from connection_findings.of_connection(own, members, leader)
     yield from of_members
+    wan_members = queries.optional("/v1/agent/members", tuple[findings.Member, ...], wan="1")
+    yield from connection_findings.of_datacenter_name(members, wan_members or ())
     if not leader:
         # Every further query would block until a leader is elected.
         text = "access control, certificates and services cannot be checked without a leader"

@@ -70,10 +70,10 @@ class Queries:
         result = self._results.get(path)
         return result if isinstance(result, shape) else None
 
-    def optional(self, path: str, shape: type[T]) -> T | None:
+    def optional(self, path: str, shape: type[T], **params: str) -> T | None:
         """Query `path`, and return None if that fails."""
         try:
-            return msgspec.convert(self._api.attempt("GET", path).json(), shape)
+            return msgspec.convert(self._api.attempt("GET", path, params).json(), shape)
         except (ErrorResponse, ValueError):
             return None
 

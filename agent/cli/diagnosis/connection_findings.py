@@ -70,6 +70,17 @@ def of_connection(own: Own | None, members: Sequence[Member], leader: str | None
         yield Finding("cluster", "leader", "failure", f"no leader, so writes fail: {text}", fix)
 
 
+def of_datacenter_name(members: Sequence[Member], wan_members: Sequence[Member]) -> Iterator[Finding]:
+    """Check that no other cluster in the WAN pool has this datacenter's name."""
+    datacenters = {one.tags.get("dc") for one in members}
+    clusters = {"", *(one.tags.get(CLUSTER_TAG, "") for one in members)}
+    namesakes = [one for one in wan_members if one.status == _ALIVE and one.tags.get("dc") in datacenters]
+    if others := sorted(one.name for one in namesakes if one.tags.get(CLUSTER_TAG, "") not in clusters):
+        text = f"another cluster has this datacenter's name, so remote calls may fail: {some_names(others)}"
+        fix = "stop the servers of one of the two clusters, and create it again with its own `datacenter`"
+        yield Finding("cluster", "datacenter", "failure", text, fix)
+
+
 def _of_identities(own: Own | None, members: Sequence[Member]) -> Iterator[Finding]:
     if own and own.stats.get("join", {}).get("name_taken") == "true":
         text = "this agent is not a member, because another node has its name"

@@ -229,3 +229,16 @@ def test_one_denied_essential_check_is_tolerated_but_not_two():
 def test_a_service_that_is_reached_without_a_sidecar_does_not_fail_for_lack_of_one():
     (found,) = diagnosed(edge("web", "plain", failed=100), outbound=[Call("outbound", 500, endpoint="10.0.0.1:80")])
     assert found.text == "100 of 100 calls failed in the last 60 s (from web)"
+
+
+def test_another_cluster_with_this_datacenters_name_is_a_failure():
+    members = [server("s1", dc="dc1", cid="a"), CLIENT]
+    harmless = [
+        server("s1.dc1", dc="dc1", cid="a"),
+        server("new.dc1", dc="dc1"),
+        server("former.dc1", FAILED, dc="dc1", cid="b"),
+        server("s1.dc2", dc="dc2", cid="c"),
+    ]
+    assert not list(connection_findings.of_datacenter_name(members, harmless))
+    (found,) = connection_findings.of_datacenter_name(members, [*harmless, server("other.dc1", dc="dc1", cid="b")])
+    assert (found.level, found.text.rpartition(": ")[2]) == ("failure", "other.dc1")

@@ -63,3 +63,20 @@ async def test_a_datacenter_that_leaves_is_no_longer_trusted():
         await until(lambda: WEST in table.clusters and table.clusters[WEST].roots_pem)
         await west.leave()
         await until(lambda: not table.clusters)
+
+
+async def test_a_second_cluster_with_a_datacenters_name_is_reported_and_never_trusted():
+    async with world(expect=1) as east, world(expect=1) as other, world(expect=1) as third:
+        server = await east.start_server("east", wan_port=0)
+        west = await other.start_server("west", wan_port=0, datacenter="west")
+        namesake = await third.start_server("namesake", wan_port=0, datacenter="west")
+        table, pool = server.cluster.store.remotes, server.cluster.wan.gossip
+        await pool.join(["{}:{}".format(*west.cluster.wan.gossip.address)])
+        await until(lambda: WEST in table.clusters and table.clusters[WEST].roots_pem)
+        roots = table.clusters[WEST].roots_pem
+
+        await pool.join(["{}:{}".format(*namesake.cluster.wan.gossip.address)])
+        await until(lambda: "belong to different clusters" in table.clusters[WEST].problem)
+        await west.kill()
+        await until(lambda: "than the unreachable west.west" in table.clusters[WEST].problem)
+        assert table.clusters[WEST].roots_pem == roots
