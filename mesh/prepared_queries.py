@@ -1,4 +1,4 @@
-"""Execution of prepared queries: filtering, sorting by distance, and failover to other datacenters."""
+"""Execution of prepared queries: filtering, sorting by distance, and failover to other datacenters and peers."""
 
 import random
 from collections.abc import Collection, Iterable
@@ -7,8 +7,8 @@ import msgspec
 
 from mesh.errors import MeshError
 from mesh.model.check import ServiceHealth
-from mesh.model.prepared_query import Failover, PreparedQuery, ServiceQuery
-from mesh.model.query import FindAddress, ListServiceHealth, OrderByDistance, ResolvePreparedQuery
+from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
+from mesh.model.query import FindAddress, ListServiceHealth, OrderByDistance, ResolvePreparedQuery, of_peer
 from mesh.model.steps import AskDatacenters, Steps, ask, elsewhere
 from mesh.names import fold
 
@@ -29,13 +29,14 @@ class Asker(msgspec.Struct, frozen=True):
 class Found(msgspec.Struct, frozen=True):
     """The result of a prepared query: the resolved query and its instances, best first.
 
-    `datacenter` is empty if the instances are local. `failovers` is the number of remote datacenters that were tried.
+    `datacenter` and `peer` are empty if the instances are local. `failovers` is the number of targets that were tried.
     """
 
     query: PreparedQuery
     rows: tuple[ServiceHealth, ...]
     datacenter: str = ""
     failovers: int = 0
+    peer: str = ""
 
 
 def execute(
@@ -45,7 +46,7 @@ def execute(
 
     `near` is the node by whose distance the instances are sorted; it overrides the query's own setting. If `connect` is
     true, only mesh-capable instances are returned. A `limit` of 0 means no limit. If there is no local instance, the
-    failover datacenters are tried in order.
+    failover targets are tried in order.
     """
     query = yield from ask(ResolvePreparedQuery(name))
     if query is None:
@@ -54,8 +55,8 @@ def execute(
     instances = _Instances(wanted=wanted, rng=rng, connect=connect or wanted.connect)
     rows = yield from instances.find()
     if not rows:
-        rows, datacenter, failovers = yield from _fail_over(wanted.failover, instances)
-        return Found(query, tuple(rows[:limit] if limit > 0 else rows), datacenter, failovers)
+        rows, target, failovers = yield from _fail_over(wanted.failover, instances)
+        return Found(query, tuple(rows[:limit] if limit > 0 else rows), target.datacenter, failovers, target.peer)
     source = near or wanted.near
     if source == NEAR_AGENT:
         source = asker.agent_node
@@ -75,33 +76,36 @@ class _Instances(msgspec.Struct, frozen=True, kw_only=True):
     rng: random.Random
     connect: bool
 
-    def find(self) -> Steps[list[ServiceHealth]]:
-        """Return the instances that match the query, in random order."""
+    def find(self, peer: str = "") -> Steps[list[ServiceHealth]]:
+        """Return the instances that match the query, in random order: the local ones, or those of a peer."""
         wanted = self.wanted
-        found = yield from ask(ListServiceHealth(wanted.service, node_meta=wanted.node_meta, connect=self.connect))
-        rows = [row for row in found if _matches(row, wanted)]
+        query = ListServiceHealth(wanted.service, node_meta=wanted.node_meta, connect=self.connect)
+        found = yield from ask(of_peer(peer, query))
+        # A peer with a mesh gateway exports no addresses, so only sidecars can reach its instances.
+        rows = [row for row in found if _matches(row, wanted) and (not peer or row.service.address)]
         self.rng.shuffle(rows)
         return rows
 
 
-def _fail_over(failover: Failover, instances: _Instances) -> Steps[tuple[list[ServiceHealth], str, int]]:
-    """Try the failover datacenters in order until one has instances.
+def _fail_over(failover: Failover, instances: _Instances) -> Steps[tuple[list[ServiceHealth], FailoverTarget, int]]:
+    """Try the failover targets in order until one has instances.
 
-    Return those instances, their datacenter, and the number of datacenters that were tried.
+    Return those instances, their target, and the number of targets that were tried.
     """
-    order = [target.datacenter for target in failover.targets if target.datacenter]
+    order = [target for target in failover.targets if target.datacenter or target.peer]
     if not order and (failover.nearest_n or failover.datacenters):
         _, *others = yield from ask(AskDatacenters())
-        order = others[: failover.nearest_n]
-        order += [name for name in dict.fromkeys(failover.datacenters) if name in others and name not in order]
-    for failovers, datacenter in enumerate(order, start=1):
+        names = dict.fromkeys((*others[: failover.nearest_n], *failover.datacenters))
+        order = [FailoverTarget(datacenter=name) for name in names if name in others]
+    for failovers, target in enumerate(order, start=1):
+        steps = instances.find(target.peer)
         try:
-            rows = yield from elsewhere(datacenter, instances.find())
+            rows = yield from (steps if target.peer else elsewhere(target.datacenter, steps))
         except MeshError:
-            continue  # unreachable or unknown: try the next datacenter
+            continue  # unreachable or unknown: try the next target
         if rows:
-            return rows, datacenter, failovers
-    return [], "", len(order)
+            return rows, target, failovers
+    return [], FailoverTarget(), len(order)
 
 
 def selected_by(wanted: ServiceQuery, rows: Iterable[ServiceHealth]) -> list[ServiceHealth]:

@@ -25,13 +25,6 @@ class DisabledApi:
         return (
             Route(
                 "GET",
-                "/v1/imported-services",
-                _empty_list,
-                summary="List imported services; always empty, because cluster peering is not supported",
-                answer=list[str],
-            ),
-            Route(
-                "GET",
                 "/v1/internal/ui/metrics-proxy/:path",
                 _no_metrics_proxy,
                 summary="The metrics proxy is not supported",

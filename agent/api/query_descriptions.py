@@ -53,7 +53,7 @@ _PARAMETERS: Mapping[str, tuple[Schema, str]] = {
     "name": (_TEXT, "The event name or service name to match"),
     "namespace": (_TEXT, "Filter by namespace; for a leaf certificate, the namespace that it is to state"),
     "near": (_TEXT, "Sort by round-trip time from this node; `_agent` means the local node"),
-    "peer": (_TEXT, "The name of a cluster peer; peering is not supported"),
+    "peer": (_TEXT, "The name of a cluster peer, whose services are read instead of this cluster's"),
     "node": (_TEXT, "A regular expression that selects nodes by name"),
     "node-meta": (_TEXTS, "Filter by node metadata, as `key:value`; repeatable"),
     "note": (_TEXT, "The output to store for the check"),

@@ -151,7 +151,7 @@ class ResultReceiver:
     def _shared(
         self, query: Asks[object], speaker: Principal, first: ReadAnswer, send: Callable[[Part], Awaitable[bytes]]
     ) -> Awaitable[Any]:
-        key = (type(query), first.value) if first.rest is None else (first.rest, speaker)
+        key = (encode(query), first.value) if first.rest is None else (first.rest, speaker)
         return self._values.result(key, lambda: _received(answer_codec(query), first, send))
 
 

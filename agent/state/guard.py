@@ -190,7 +190,9 @@ class Guard:
             value = selectors.services_on_visible_nodes(self._store, rights, query)
         kept = self._visible(rights, query, value)
         whole = selectors.without_selectors(query)
-        if whole is None or isinstance(rights, Recording):  # warn mode hides nothing, and would record more reads
+        if answers.hides_peer(rights, query):
+            is_less = True
+        elif whole is None or isinstance(rights, Recording):  # warn mode hides nothing, and would record more reads
             is_less = kept is not value and not isinstance(query, answers.ONLY_SECRETS_HIDDEN)
         else:
             rows = queries.run(self._store, whole).value

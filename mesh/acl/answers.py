@@ -68,6 +68,7 @@ from mesh.model.query import (
     ListVirtualIps,
     MatchIntentions,
     OrderByDistance,
+    ReadPeer,
     ReadTransaction,
     ResolvePreparedQuery,
 )
@@ -379,8 +380,29 @@ def _remote_clusters(_: Store, rights: Rights, __: object, rows: tuple[RemoteClu
     return _those(rows, lambda row: not row.origin.peer or rights.allows("mesh", "read"))
 
 
+def may_read_peers(rights: Rights) -> bool:
+    """Return whether the caller may discover the services of peers, whose names the local rules do not describe.
+
+    As in Consul, that takes service:write on any service, or service:read and node:read on all.
+    """
+    if rights.actual.allows_any("service", "write"):  # `warn` mode must not suggest this permission
+        return True
+    return rights.allows_all("service", "read") and rights.allows_all("node", "read")
+
+
+def hides_peer(rights: Rights, query: Asks[object]) -> bool:
+    """Return whether the query's whole result is hidden. That is reported even for an empty one, to reveal nothing."""
+    return isinstance(query, ReadPeer) and not may_read_peers(rights)
+
+
+def _of_peer(_: Store, rights: Rights, read: ReadPeer, value: object) -> object:
+    if may_read_peers(rights):
+        return value
+    return None if isinstance(read.query, GetNodeServices) else {} if isinstance(read.query, ListServices) else ()
+
+
 def _imported_services(_: Store, rights: Rights, __: object, rows: tuple[ImportedService, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("service", "read", row.name))
+    return rows if rights.actual.allows("mesh", "read") or may_read_peers(rights) else ()
 
 
 def _imported_health(_: Store, rights: Rights, query: ListImportedHealth, rows: tuple[ServiceHealth, ...]) -> object:
@@ -458,6 +480,7 @@ _SEEN: Final[Mapping[type[object], Callable[[Store, Rights, Any, Any], object]]]
     ListPeerings: _all,
     ListImportedServices: _imported_services,
     ListImportedHealth: _imported_health,
+    ReadPeer: _of_peer,
 }
 
 RULED: Final = frozenset(_SEEN)

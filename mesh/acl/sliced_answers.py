@@ -8,7 +8,16 @@ from mesh.acl import answers, commands, selectors
 from mesh.acl.rights import Rights
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
-from mesh.model.query import Asks, GetCatalogSummary, ListKv, ListKvKeys, ListNodeHealth, ListServices, ReadTransaction
+from mesh.model.query import (
+    Asks,
+    GetCatalogSummary,
+    ListKv,
+    ListKvKeys,
+    ListNodeHealth,
+    ListServices,
+    ReadPeer,
+    ReadTransaction,
+)
 from mesh.model.slices import Sliced, batches, fits_one_step
 from mesh.model.summary import catalog_summary_in_steps
 from mesh.model.transaction import ResultRow, TransactionAnswer
@@ -40,6 +49,8 @@ def seen(store: Store, rights: Rights, query: Asks[object], value: object) -> Sl
     """
     if isinstance(query, ListKv | ListKvKeys) and answers.may_read_tree(rights, query.prefix):
         return value, False
+    if isinstance(query, ReadPeer):
+        return answers.seen(store, rights, query, value), answers.hides_peer(rights, query)
     if isinstance(query, ListKvKeys) and query.separator:
         return (yield from _folders(store, rights, query))
     if isinstance(query, GetCatalogSummary) and _hides_nodes(rights):

@@ -33,7 +33,7 @@ class Asked(msgspec.Struct, frozen=True):
     """A DNS question for a name in a domain that Mesh serves, such as `consul`.
 
     `items_max` is the most results (such as service instances) that the response may contain. If `wan_addresses` is
-    true, the response uses the WAN tagged addresses instead of the LAN ones.
+    true, the response uses the WAN tagged addresses instead of the LAN ones. `peer` is set for a peer's records.
     """
 
     name: str
@@ -42,10 +42,12 @@ class Asked(msgspec.Struct, frozen=True):
     datacenter: str
     items_max: int
     wan_addresses: bool = False
+    peer: str = ""
 
     def node_name(self, node: str) -> str:
         """Return the DNS name of a node."""
-        return f"{node}.node.{self.datacenter}.{self.zone}"
+        cluster = f"{self.peer}.peer" if self.peer else self.datacenter
+        return f"{node}.node.{cluster}.{self.zone}"
 
     def address_name(self, address: IpAddress) -> str:
         """Return the `<hex>.addr` DNS name that resolves to `address`."""

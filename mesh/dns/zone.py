@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 
 import msgspec
@@ -24,10 +25,20 @@ from mesh.dns.records import (
     parse_address,
 )
 from mesh.dns.settings import NAME_KINDS, DnsSettings
-from mesh.errors import UnknownDatacenter
+from mesh.errors import MeshError, UnknownDatacenter
 from mesh.model.check import ServiceHealth
+from mesh.model.destinations import remote_label
 from mesh.model.duration import parse_duration_ns
-from mesh.model.query import FindAddress, GetNodeServices, GetVirtualIp, ListConfigEntries, ListServiceHealth
+from mesh.model.query import (
+    FindAddress,
+    GetNodeServices,
+    GetVirtualIp,
+    ListConfigEntries,
+    ListImportedServices,
+    ListServiceHealth,
+    of_peer,
+)
+from mesh.model.remotes import Origin
 from mesh.model.steps import AskDatacenters, AskOthers, Steps, ask, elsewhere
 from mesh.names import fold
 from mesh.prepared_queries import Asker, execute
@@ -38,6 +49,7 @@ FOLLOWED_MAX = 8  # the most host names to resolve for one response
 FOLLOW_DEPTH_MAX = 3  # the longest chain of names within the served domains
 _FOLLOWED_RECORDS_MAX = 5  # per resolved name, for clients without EDNS
 _NAME_SERVERS_MAX = 3
+_PEER_KINDS = ("service", "connect", "virtual", "node")  # the lookups that can name a peer
 TTL_S_MAX = 2**31 - 1  # RFC 2181 section 8
 
 
@@ -162,13 +174,13 @@ class _Lookup(msgspec.Struct, frozen=True):
         kind, names, suffixes = _taken_apart(labels, self.asked.type)
         if not kind or not names:
             # Intermediate names exist but are empty, because a resolver may apply NXDOMAIN to all names below.
-            if kind or not labels or tuple(labels) == (self.asked.datacenter,):
-                return ()
-            if len(labels) == 1 and labels[0] in (yield from ask(AskDatacenters())):
+            if kind or (yield from self._is_intermediate(labels)):
                 return ()
             raise _Missing
-        datacenter = self._datacenter(suffixes)
-        if datacenter == self.asked.datacenter:
+        datacenter, peer = self._cluster(kind, suffixes)
+        if peer:
+            found = yield from replace(self, asked=replace(self.asked, peer=peer))._named(kind, names)
+        elif datacenter == self.asked.datacenter:
             found = yield from self._named(kind, names)
         else:
             wan = self.settings.wan_addresses
@@ -179,13 +191,25 @@ class _Lookup(msgspec.Struct, frozen=True):
                 raise _Missing from None
         return (yield from self._followed(found, depth))
 
+    def _is_intermediate(self, labels: Sequence[str]) -> Steps[bool]:
+        """Return whether names can exist below a name without a lookup keyword, such as `dc2` or `east.peer`."""
+        match labels:
+            case () | ("peer",) | (_, "peer"):
+                return True
+            case (name,):
+                if name == self.asked.datacenter or name in (yield from ask(AskDatacenters())):
+                    return True
+                with suppress(MeshError):  # older servers reject the query, and have no peers
+                    return bool((yield from ask(ListImportedServices(name))))
+        return False
+
     def _named(self, kind: str, names: Sequence[str]) -> Steps[tuple[Item, ...]]:
         """Return the records for a name of the form `<names>.<kind>`, such as `web.service` or `host1.node`."""
         match kind:
             case "node":
                 found = yield from self._node(".".join(names))
             case "virtual":
-                row = yield from ask(GetVirtualIp(names[-1]))
+                row = yield from ask(GetVirtualIp(remote_label(names[-1], Origin(peer=self.asked.peer))))
                 address = parse_address(row.address) if row is not None else None
                 if address is None:
                     raise _Missing
@@ -205,26 +229,32 @@ class _Lookup(msgspec.Struct, frozen=True):
                 found = yield from self._ingress(names[-1])
         return found
 
-    def _datacenter(self, suffixes: Sequence[str]) -> str:
-        """Return the datacenter that a name selects, such as `dc2` in `web.service.dc2.consul`, or the default one.
+    def _cluster(self, kind: str, suffixes: Sequence[str]) -> tuple[str, str]:
+        """Return the datacenter to read from, and the peer or "". `suffixes` are the labels after the lookup kind.
 
-        `suffixes` are the labels between the lookup kind and the domain. Cluster peers are not supported.
+        Each datacenter assigns its own virtual IPs, so another's address would lead to the wrong service here. As in
+        Consul, `east` in `web.virtual.east` is therefore a peer.
         """
+        own = self.asked.datacenter
         match tuple(suffixes):
             case ():
-                return self.asked.datacenter
-            case (name,) | (name, "dc"):
-                return name
+                return own, ""
+            case (name, "peer") if kind in _PEER_KINDS:
+                return own, name
+            case (name,) | (name, "dc") if kind != "virtual" or name == own:
+                return name, ""
+            case (name,):
+                return own, name
         raise _Missing
 
     def _node(self, name: str) -> Steps[tuple[Item, ...]]:
-        found = yield from ask(GetNodeServices(name))
+        found = yield from ask(of_peer(self.asked.peer, GetNodeServices(name)))
         if found is None:
             raise _Missing
         return node_items(self.asked, found.node, self.settings)
 
     def _service(self, query: ListServiceHealth) -> Steps[tuple[Item, ...]]:
-        return self._instances((yield from ask(query)), query.service)
+        return self._instances((yield from ask(of_peer(self.asked.peer, query))), query.service)
 
     def _instances(self, rows: Sequence[ServiceHealth], service: str) -> tuple[Item, ...]:
         ttl = self.settings.service_ttl(service)
@@ -262,7 +292,7 @@ class _Lookup(msgspec.Struct, frozen=True):
         ttl = self.settings.service_ttl(found.query.service.service)
         if found.query.dns_ttl:
             ttl = min(parse_duration_ns(found.query.dns_ttl) // 10**9, TTL_S_MAX)
-        return service_items(self.asked, found.rows, ttl, self.settings) or ()
+        return service_items(replace(self.asked, peer=found.peer), found.rows, ttl, self.settings) or ()
 
     def _followed(self, items: Sequence[Item], depth: int) -> Steps[tuple[Item, ...]]:
         """Resolve the host names that CNAME and SRV records point to, and add their addresses to the results.

@@ -332,6 +332,34 @@ class ListPeerings(Asks[tuple[PeeringReport, ...]], frozen=True, tag=True):
     name: str = ""  # empty: all
 
 
+CatalogQuery = (
+    ListNodes
+    | ListServices
+    | ListServiceNodes
+    | GetNodeServices
+    | ListNodeChecks
+    | ListServiceChecks
+    | ListChecksInState
+    | ListServiceHealth
+    | ListNodeHealth
+)
+
+
+class ReadPeer(Asks[object], frozen=True, tag=True):
+    """A catalog query about the services that a peer exports to this cluster. An unknown peer has none.
+
+    The peer is not a field of the catalog queries, because older servers would ignore it and return local rows.
+    """
+
+    peer: str
+    query: CatalogQuery
+
+
+def of_peer(peer: str, query: Asks[AnswerT]) -> Asks[AnswerT]:
+    """Return a catalog query for a peer's services, or the query itself if `peer` is empty."""
+    return cast(Asks[AnswerT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
+
+
 Query = (
     ListNodes
     | ListServices
@@ -377,6 +405,7 @@ Query = (
     | ListImportedServices
     | ListImportedHealth
     | ListPeerings
+    | ReadPeer
 )
 
 _ANSWER_CODECS: dict[type[object], Codec[object]] = {
@@ -430,6 +459,8 @@ _ADDRESSED_SERVICES: Codec[tuple[AddressedService, ...]] = Codec(tuple[Addressed
 
 def answer_codec(query: Asks[AnswerT]) -> Codec[AnswerT]:
     """Return the codec for sending the query's result over RPC."""
+    if isinstance(query, ReadPeer):
+        return cast(Codec[AnswerT], _ANSWER_CODECS[type(query.query)])
     if isinstance(query, ListVirtualIps) and query.with_addresses:
         return cast(Codec[AnswerT], _ADDRESSED_SERVICES)
     return cast(Codec[AnswerT], _ANSWER_CODECS[type(query)])

@@ -12,6 +12,7 @@ from mesh.names import fold
 REMOTE_CLUSTERS_MAX: Final = 256
 IMPORTED_SERVICES_MAX: Final = 10_000  # from one remote cluster
 IMPORTED_INSTANCES_MAX: Final = 200_000  # from one remote cluster; an instance and its sidecar count as two
+SIDECAR_SUFFIX: Final = "-sidecar-proxy"  # a peer's sidecars are named after their service, whatever their own name
 
 InstanceKey = tuple[str, str]  # the case-folded node name and service ID
 

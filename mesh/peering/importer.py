@@ -15,7 +15,14 @@ from mesh.model.catalog import SIDECAR_KIND, TERMINATING_KIND, Node, Proxy, Serv
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.command import ImportsApply, PeeringSet
 from mesh.model.peering import Peering
-from mesh.model.remotes import IMPORTED_INSTANCES_MAX, IMPORTED_SERVICES_MAX, ImportChange, InstanceKey, instance_key
+from mesh.model.remotes import (
+    IMPORTED_INSTANCES_MAX,
+    IMPORTED_SERVICES_MAX,
+    SIDECAR_SUFFIX,
+    ImportChange,
+    InstanceKey,
+    instance_key,
+)
 from mesh.model.slices import Sliced
 from mesh.names import fold
 from mesh.peering.lifecycle import stored
@@ -238,7 +245,7 @@ def _row(name: str, instance: Instance, datacenter: str) -> ServiceHealth:
     )
     if instance.kind == "sidecar":
         proxy = Proxy(name, local_service_port=instance.application_port, local_service_ports=instance.ports)
-        service = replace(service, service=f"{name}-sidecar-proxy", kind=SIDECAR_KIND, proxy=proxy)
+        service = replace(service, service=name + SIDECAR_SUFFIX, kind=SIDECAR_KIND, proxy=proxy)
     elif instance.kind == "terminating-gateway":
         service = replace(service, kind=TERMINATING_KIND, proxy=Proxy())
     else:

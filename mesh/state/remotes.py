@@ -20,7 +20,7 @@ from mesh.model.remotes import (
     instance_key,
 )
 from mesh.names import fold
-from mesh.state.watch import IMPORTS, REMOTE_CLUSTERS, WatchKey, imported_key
+from mesh.state.watch import IMPORTS, REMOTE_CLUSTERS, WatchKey, imported_key, peer_key
 
 BATCH_ROWS_MAX = 250  # applying such a log entry takes a few milliseconds
 
@@ -59,6 +59,10 @@ class RemoteTable:
     def imported(self, origin: Origin, name: str) -> tuple[ImportedService | None, Instances]:
         """Return an imported service and its instances, or None and no instances."""
         return self.services.get(origin, {}).get(fold(name), (None, {}))
+
+    def instance_count(self, origin: Origin) -> int:
+        """Return the number of instances that are imported from a cluster."""
+        return self._instance_counts[origin]
 
     def restore_cluster(self, cluster: RemoteCluster) -> None:
         """Store a cluster, and keep its services."""
@@ -110,6 +114,8 @@ class RemoteTable:
         else:
             self._put(ImportedService(origin, change.service, change.protocol, index), _changed(former, change))
         changed.add(imported_key(origin, change.service))
+        if origin.peer:
+            changed.add(peer_key(origin.peer))
         if (
             change.is_removed
             or service is None

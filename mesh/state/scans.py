@@ -22,12 +22,13 @@ from mesh.model.query import (
     ListServiceHealth,
     ListServiceNodes,
     ListServices,
+    ReadPeer,
     ReadTransaction,
     tag_filter,
 )
 from mesh.model.slices import STEP_ROWS, Sliced, batches, each, kept, mapped, ordered
 from mesh.names import fold
-from mesh.state import transactions
+from mesh.state import peer_catalog, transactions
 from mesh.state.catalog import RowKey
 from mesh.state.store import Store
 from mesh.state.terminating import gateway_instances, gateways_position
@@ -289,6 +290,7 @@ SCANS: Final[Mapping[type[object], Scan]] = {
     ListServiceHealth: Scan(_group_is_large, group_position, _service_health, _prepare_group),
     ListServiceNodes: Scan(_group_is_large, group_position, _service_nodes, _prepare_group),
     ListServiceChecks: Scan(_group_is_large, group_position, _service_checks, _prepare_group),
+    ReadPeer: Scan(peer_catalog.is_large, peer_catalog.position, peer_catalog.value),
     ReadTransaction: Scan(
         lambda store, query: any(transactions.reads_large_tree(store, one) for one in query.operations),
         lambda _store, _query: (1, ()),  # a transaction never blocks, so its index does not follow its result

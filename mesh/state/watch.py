@@ -67,6 +67,11 @@ def imported_key(origin: Origin, service: str) -> WatchKey:
     return ("imported", origin.datacenter, origin.peer, fold(service))
 
 
+def peer_key(peer: str) -> WatchKey:
+    """Return the watch key for all services and instances that are imported from a peer."""
+    return ("peer", peer)
+
+
 def kv_key(key: str) -> WatchKey:
     """Return the watch key for one KV key."""
     return ("kv", key)

@@ -81,6 +81,24 @@ def test_what_an_intention_would_refuse_is_shown_before_it_is_saved(browser, age
     others.delete("/v1/config/service-intentions/api")
 
 
+def test_the_peer_of_a_source_is_shown_and_survives_an_edit(browser, agent, others):
+    sources = [{"Name": "web", "Peer": "east", "Action": "allow"}]
+    others.put("/v1/config", json={"Kind": "service-intentions", "Name": "api", "Sources": sources})
+    with browser.visit(agent.url) as visit:
+        visit.open("intentions")
+        visit.wait_text("peer:east/web")
+        visit.open("intentions?view=rules")
+        visit.wait_text("web from peer east")
+        visit.open("intentions/api?source=web")
+        assert visit.page.get_by_label("Peer (empty for local)").input_value() == "east"
+        visit.page.get_by_role("button", name="Allow web").click()
+        visit.page.get_by_role("button", name="Save").click()
+        visit.wait_text("Saved at")
+    stored = others.get("/v1/config/service-intentions/api").json()["Sources"]
+    assert {(one["Name"], one.get("Peer")) for one in stored} == {("web", "east"), ("web", None)}
+    others.delete("/v1/config/service-intentions/api")
+
+
 def test_requests_appear_as_they_end_with_what_decided(browser, agent, others):
     with browser.visit(agent.url) as visit:
         visit.open("requests?service=web&direction=outbound")

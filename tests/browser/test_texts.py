@@ -80,9 +80,10 @@ def test_the_most_specific_intention_decides(page):
         rule("*", "api", "allow"),
         rule("web", "*", "allow"),
         rule("*", "*", "deny"),
+        rule("x", "y", "allow", SourcePeer="east"),
     ]
     pairs = {("WEB", "api"): "deny", ("admin", "api"): "paths", ("x", "api"): "allow", ("web", "x"): "allow",
-             ("x", "y"): "deny"}  # fmt: skip
+             ("x", "y"): "deny", ("peer:east/x", "y"): "allow", ("peer:east/web", "x"): "deny"}  # fmt: skip
     code = """({ byPair, decide }, [rules, pairs]) =>
         pairs.map(([source, destination]) => decide(byPair(rules), "allow", source, destination).verdict)"""
     assert page.run("core/verdicts.js", code, [rules, [*map(list, pairs)]]) == [*pairs.values()]

@@ -3,6 +3,7 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 import pytest
 from click.testing import CliRunner
 
@@ -37,6 +38,36 @@ def read(agent, name, query=""):
     return json.loads(agent.get(f"/v1/peering/{name}{query}") or "{}")
 
 
+def discover_from_client(east, west):
+    """Read a service of west on east's client agent, whose servers enforce ACLs."""
+
+    def send(agent, method, path, body):
+        response = httpx.request(method, agent.url + path, json=body)
+        assert response.status_code == 200, response.text
+
+    def health(**params):
+        return httpx.get(f"{east.url}/v1/health/service/db", params={"peer": "west", **params}, timeout=20)
+
+    send(west, "PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.9.0.1", "Service": {"Service": "db"}})
+    mesh(west, "services", "export", "-name=db", "-consumer-peers=east")
+    wait_until(lambda: health().json())
+    assert mesh(east, "catalog", "services", "-peer=west") == "db\n"
+    assert mesh(east, "catalog", "services", "-peer=west", "-node=n1") == "db\n"
+    assert mesh(east, "catalog", "nodes", "-peer=west").splitlines()[1].split() == ["n1", "10.9.0.1", "west"]
+    assert mesh(east, "services", "imported-services").splitlines()[1].split() == ["db", "west"]
+    assert health(cached="").json() == health().json()
+    assert health(token="anonymous").json() == health(token="anonymous", cached="").json() == []
+
+    service = {"Service": "db", "Failover": {"Targets": [{"Peer": "west"}]}}
+    send(east, "POST", "/v1/query", {"Name": "db", "Token": ROOT, "Service": service})
+    assert json.loads(east.get("/v1/query/db/execute?token=anonymous"))["PeerName"] == "west"
+
+    with ThreadPoolExecutor() as pool:
+        changed = pool.submit(health, index=health().headers["x-consul-index"], wait="15s")
+        send(west, "PUT", "/v1/catalog/deregister", {"Node": "n1"})
+        assert changed.result().json() == []
+
+
 def test_two_clusters_peer_through_the_command_line(agents):
     east, west = agents
     generate = ("peering", "generate-token", "-name=west", "-meta=team=a")
@@ -64,6 +95,8 @@ def test_two_clusters_peer_through_the_command_line(agents):
     assert json.loads(east.get("/v1/internal/ui/exported-services?peer=west&token=anonymous")) == []
     assert mesh(east, "peering", "list").splitlines()[1].split() == ["west", "ACTIVE", "0", "1", "team=a"]
     wait_until(lambda: "Last Heartbeat:" in mesh(west, "peering", "read", "-name=east"))
+
+    discover_from_client(east, west)
 
     mesh(east, "peering", "delete", "-name=west")
     wait_until(lambda: east.request("GET", "/v1/peering/west")[0] == 404)

@@ -54,6 +54,7 @@ class Node(TypedDict):
     Datacenter: str
     TaggedAddresses: dict[str, str]
     Meta: dict[str, str]
+    PeerName: NotRequired[str]
     Locality: NotRequired[Locality]
     CreateIndex: int
     ModifyIndex: int
@@ -175,6 +176,7 @@ class CatalogService(TypedDict):
     ServiceLocality: Locality | None
     ServiceProxy: Proxy
     ServiceConnect: Connect
+    PeerName: NotRequired[str]
     CreateIndex: int
     ModifyIndex: int
 
@@ -245,6 +247,7 @@ class HealthCheck(TypedDict):
     Interval: str
     Timeout: str
     ExposedPort: int
+    PeerName: NotRequired[str]
     Definition: CheckDefinition
     CreateIndex: int
     ModifyIndex: int

@@ -27,7 +27,7 @@ from agent.state.backend import Backend
 from agent.state.read_cache import CacheUse, ReadCache
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
-from mesh.errors import InvalidRequest, MeshError
+from mesh.errors import MeshError
 from mesh.model.acl import ANONYMOUS_SECRET
 from mesh.model.query import AnswerT, Asks, ReadMeta, ReadOptions
 from mesh.model.slices import Sliced, fits_one_step
@@ -185,10 +185,8 @@ class StateFamily:
     def _at_hand(self, request: ApiRequest, query: Asks[AnswerT]) -> tuple[AnswerT, ReadResult] | None:
         """Run a state query without waiting, and return its result and metadata. Return None if it would have to wait.
 
-        Most reads on a server need no waiting. Raise InvalidRequest for invalid read options or a `?peer` parameter.
+        Most reads on a server need no waiting. Raise InvalidRequest for invalid read options.
         """
-        if peer := request.params.get("peer"):
-            raise InvalidRequest(f"there is no peer {peer!r}: cluster peering is not supported")
         options = request.read_options()
         if options.min_index or (self._cache is not None and request.params.has("cached")):
             return None

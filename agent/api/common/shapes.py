@@ -45,7 +45,7 @@ def rfc3339(unix_s: float) -> str:
     return f"{moment:%Y-%m-%dT%H:%M:%S}{fraction}Z"
 
 
-def node_shape(node: Node) -> answers.Node:
+def node_shape(node: Node, peer: str = "") -> answers.Node:
     """Convert a node to a row of /v1/catalog/nodes."""
     shape: answers.Node = {
         "ID": node.node_id,
@@ -54,6 +54,7 @@ def node_shape(node: Node) -> answers.Node:
         "Datacenter": node.datacenter,
         "TaggedAddresses": dict(sorted(node.tagged_addresses.items())),
         "Meta": dict(sorted(node.meta.items())),
+        "PeerName": peer,
         "Locality": locality_shape(node.locality),
         "CreateIndex": node.create_index,
         "ModifyIndex": node.modify_index,
@@ -69,7 +70,7 @@ def locality_shape(locality: Locality | None) -> answers.Locality:
     return omit_empty(shape, answers.Locality)
 
 
-def service_node_shape(row: ServiceNode) -> answers.CatalogService:
+def service_node_shape(row: ServiceNode, peer: str = "") -> answers.CatalogService:
     """Convert an instance to a row of /v1/catalog/service/:service. The indexes are those of the service."""
     node, service = row.node, row.service
     shape: answers.CatalogService = {
@@ -94,13 +95,14 @@ def service_node_shape(row: ServiceNode) -> answers.CatalogService:
         "ServiceLocality": locality_shape(service.locality) or None,
         "ServiceProxy": proxy_shape(service.proxy),
         "ServiceConnect": connect_shape(service),
+        "PeerName": peer,
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
     }
     return omit_empty(shape, answers.CatalogService)
 
 
-def node_service_shape(service: Service) -> answers.NodeService:
+def node_service_shape(service: Service, peer: str = "") -> answers.NodeService:
     """Convert a service to the JSON of /v1/catalog/node and /v1/health/service."""
     shape: answers.NodeService = {
         "Kind": service.kind,
@@ -117,7 +119,7 @@ def node_service_shape(service: Service) -> answers.NodeService:
         "EnableTagOverride": service.enable_tag_override,
         "Proxy": proxy_shape(service.proxy),
         "Connect": connect_shape(service),
-        "PeerName": "",
+        "PeerName": peer,
         "Locality": locality_shape(service.locality),
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
@@ -186,9 +188,9 @@ def upstream_shape(upstream: Upstream) -> answers.Upstream:
     return omit_empty(shape, answers.Upstream)
 
 
-def check_shape(check: Check) -> answers.HealthCheck:
+def check_shape(check: Check, peer: str = "") -> answers.HealthCheck:
     """Convert a check to a row of /v1/health/checks and similar endpoints."""
-    return {
+    shape: answers.HealthCheck = {
         "Node": check.node,
         "CheckID": check.check_id,
         "Name": check.name,
@@ -206,14 +208,17 @@ def check_shape(check: Check) -> answers.HealthCheck:
         "CreateIndex": check.create_index,
         "ModifyIndex": check.modify_index,
     }
+    if peer:
+        shape["PeerName"] = peer
+    return shape
 
 
-def service_health_shape(row: ServiceHealth) -> answers.ServiceEntry:
+def service_health_shape(row: ServiceHealth, peer: str = "") -> answers.ServiceEntry:
     """Convert an instance to a row of /v1/health/service/:service."""
     return {
-        "Node": node_shape(row.node),
-        "Service": node_service_shape(row.service),
-        "Checks": [check_shape(check) for check in row.checks],
+        "Node": node_shape(row.node, peer),
+        "Service": node_service_shape(row.service, peer),
+        "Checks": [check_shape(check, peer) for check in row.checks],
     }
 
 

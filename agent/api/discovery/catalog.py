@@ -20,7 +20,7 @@ from agent.http.request import READ, ApiRequest, ApiResponse, Reply, Route, json
 from agent.system.slices import run_sliced
 from mesh.errors import TooNew
 from mesh.model.catalog import ServiceNode
-from mesh.model.query import GetNodeServices, ListNodeHealth, ListNodes, ListServiceNodes, ListServices
+from mesh.model.query import GetNodeServices, ListNodeHealth, ListNodes, ListServiceNodes, ListServices, of_peer
 from mesh.model.slices import Sliced
 from mesh.state.catalog_lists import tags_among
 
@@ -55,7 +55,7 @@ class CatalogApi(StateFamily):
                 "GET",
                 "/v1/catalog/nodes",
                 self._nodes,
-                query=(*READ, "filter", "near", "node-meta"),
+                query=(*READ, "filter", "near", "node-meta", "peer"),
                 summary="List nodes",
                 answer=list[answers.Node],
             ),
@@ -63,7 +63,7 @@ class CatalogApi(StateFamily):
                 "GET",
                 "/v1/catalog/services",
                 self._services,
-                query=(*READ, "filter", "node-meta"),
+                query=(*READ, "filter", "node-meta", "peer"),
                 summary="List service names, each with the tags of its instances",
                 answer=dict[str, list[str]],
             ),
@@ -71,7 +71,7 @@ class CatalogApi(StateFamily):
                 "GET",
                 "/v1/catalog/service/:service",
                 self._service,
-                query=(*READ, "filter", "near", "node-meta", "tag"),
+                query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
                 summary="List the instances of a service, regardless of health",
                 answer=list[answers.CatalogService],
             ),
@@ -79,7 +79,7 @@ class CatalogApi(StateFamily):
                 "GET",
                 "/v1/catalog/connect/:service",
                 self._connect,
-                query=(*READ, "filter", "near", "node-meta", "tag"),
+                query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
                 summary="List the mesh-capable instances of a service: its sidecars and Connect-native instances",
                 answer=list[answers.CatalogService],
             ),
@@ -87,7 +87,7 @@ class CatalogApi(StateFamily):
                 "GET",
                 "/v1/catalog/node/:node",
                 self._node,
-                query=(*READ, "filter"),
+                query=(*READ, "filter", "peer"),
                 summary="Read a node and its services, keyed by ID; null if the node does not exist",
                 answer=NodeServices | None,
             ),
@@ -95,7 +95,7 @@ class CatalogApi(StateFamily):
                 "GET",
                 "/v1/catalog/node-services/:node",
                 self._node_services,
-                query=(*READ, "filter"),
+                query=(*READ, "filter", "peer"),
                 summary="Read a node and a list of its services",
                 answer=NodeServiceList,
             ),
@@ -121,26 +121,26 @@ class CatalogApi(StateFamily):
         return json_response(list(await self._backend(request).datacenters()))
 
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
-        return await self._list_of(
-            request, ListNodes(request.params.node_meta(), self._near(request)), node_shape, "node"
-        )
+        peer, query = request.params.get("peer"), ListNodes(request.params.node_meta(), self._near(request))
+        return await self._list_of(request, of_peer(peer, query), lambda row: node_shape(row, peer), "node")
 
     def _services(self, request: ApiRequest) -> Reply:
         if request.params.get("filter"):
             return self._filtered_services(request)
-        query = ListServices(node_meta=request.params.node_meta())
+        query = of_peer(request.params.get("peer"), ListServices(node_meta=request.params.node_meta()))
         return self._answer(request, query, lambda services, result: self._response(services, result, dict))
 
     async def _filtered_services(self, request: ApiRequest) -> ApiResponse:
         """List the service names and tags of the instances that match `?filter=`."""
-        nodes, result = await self._read(request, ListNodeHealth())
+        peer = request.params.get("peer")
+        nodes, result = await self._read(request, of_peer(peer, ListNodeHealth()))
         wanted, matches = request.params.node_meta().items(), matcher(request, "service-node")
 
         def matching() -> Sliced[dict[str, tuple[str, ...]]]:
             found = []
             for node in nodes:
                 for service in node.services if wanted <= node.node.meta.items() else ():
-                    if matches(service_node_shape(ServiceNode(node.node, service))):
+                    if matches(service_node_shape(ServiceNode(node.node, service), peer)):
                         found.append(service)
                     yield
             return (yield from tags_among(found))
@@ -161,28 +161,33 @@ class CatalogApi(StateFamily):
             connect=connect,
             near=self._near(request),
         )
-        return self._answer_rows(request, query, service_node_shape, "service-node")
+        peer = request.params.get("peer")
+        return self._answer_rows(
+            request, of_peer(peer, query), lambda row: service_node_shape(row, peer), "service-node"
+        )
 
     async def _node(self, request: ApiRequest) -> ApiResponse:
-        found, result = await self._read(request, GetNodeServices(request.capture("node", "Missing node name")))
+        peer, query = request.params.get("peer"), GetNodeServices(request.capture("node", "Missing node name"))
+        found, result = await self._read(request, of_peer(peer, query))
         if found is None:
             filtered(request, (), "node-service")  # reject an invalid filter even when there are no rows
             return result.response(None)
-        services = {service.service_id: node_service_shape(service) for service in found.services}
+        services = {service.service_id: node_service_shape(service, peer) for service in found.services}
         shape: NodeServices = {
-            "Node": node_shape(found.node),
+            "Node": node_shape(found.node, peer),
             "Services": filtered_map(request, services, "node-service"),
         }
         return result.response(shape)
 
     async def _node_services(self, request: ApiRequest) -> ApiResponse:
-        found, result = await self._read(request, GetNodeServices(request.capture("node", "Missing node name")))
+        peer, query = request.params.get("peer"), GetNodeServices(request.capture("node", "Missing node name"))
+        found, result = await self._read(request, of_peer(peer, query))
         if found is None:
             filtered(request, (), "node-service")
             return result.response({"Node": None, "Services": None})
-        services = [node_service_shape(service) for service in found.services]
+        services = [node_service_shape(service, peer) for service in found.services]
         shape: NodeServiceList = {
-            "Node": node_shape(found.node),
+            "Node": node_shape(found.node, peer),
             "Services": filtered(request, services, "node-service"),
         }
         return result.response(shape)

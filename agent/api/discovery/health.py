@@ -6,9 +6,10 @@ from agent.api.common import answers
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import check_shape, service_health_shape
 from agent.http.request import READ, ApiRequest, ApiResponse, Reply, Route
-from mesh.model.query import ListChecksInState, ListNodeChecks, ListServiceChecks, ListServiceHealth
+from mesh.model.check import Check
+from mesh.model.query import Asks, ListChecksInState, ListNodeChecks, ListServiceChecks, ListServiceHealth, of_peer
 
-_INSTANCES = (*READ, "filter", "near", "node-meta", "passing", "tag")
+_INSTANCES = (*READ, "filter", "near", "node-meta", "passing", "peer", "tag")
 
 
 class HealthApi(StateFamily):
@@ -20,7 +21,7 @@ class HealthApi(StateFamily):
                 "GET",
                 "/v1/health/node/:node",
                 self._node,
-                query=(*READ, "filter"),
+                query=(*READ, "filter", "peer"),
                 summary="List the checks of a node and its services",
                 answer=list[answers.HealthCheck],
             ),
@@ -28,7 +29,7 @@ class HealthApi(StateFamily):
                 "GET",
                 "/v1/health/checks/:service",
                 self._checks,
-                query=(*READ, "filter", "near", "node-meta"),
+                query=(*READ, "filter", "near", "node-meta", "peer"),
                 summary="List the checks of a service's instances",
                 answer=list[answers.HealthCheck],
             ),
@@ -36,7 +37,7 @@ class HealthApi(StateFamily):
                 "GET",
                 "/v1/health/state/:state",
                 self._state,
-                query=(*READ, "filter", "near", "node-meta"),
+                query=(*READ, "filter", "near", "node-meta", "peer"),
                 summary="List the checks in a state: `passing`, `warning`, `critical` or `any`",
                 answer=list[answers.HealthCheck],
             ),
@@ -59,20 +60,22 @@ class HealthApi(StateFamily):
         )
 
     async def _node(self, request: ApiRequest) -> ApiResponse:
-        return await self._list_of(
-            request, ListNodeChecks(request.capture("node", "Missing node name")), check_shape, "check"
-        )
+        return await self._checks_of(request, ListNodeChecks(request.capture("node", "Missing node name")))
 
     async def _checks(self, request: ApiRequest) -> ApiResponse:
         query = ListServiceChecks(
             request.capture("service", "Missing service name"), request.params.node_meta(), self._near(request)
         )
-        return await self._list_of(request, query, check_shape, "check")
+        return await self._checks_of(request, query)
 
     async def _state(self, request: ApiRequest) -> ApiResponse:
         state = request.capture("state", "Missing check state")
         query = ListChecksInState(state, request.params.node_meta(), self._near(request))
-        return await self._list_of(request, query, check_shape, "check")
+        return await self._checks_of(request, query)
+
+    async def _checks_of(self, request: ApiRequest, query: Asks[tuple[Check, ...]]) -> ApiResponse:
+        peer = request.params.get("peer")
+        return await self._list_of(request, of_peer(peer, query), lambda row: check_shape(row, peer), "check")
 
     def _service(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=False)
@@ -89,4 +92,7 @@ class HealthApi(StateFamily):
             connect=connect,
             near=self._near(request),
         )
-        return self._answer_rows(request, query, service_health_shape, "service-health")
+        peer = request.params.get("peer")
+        return self._answer_rows(
+            request, of_peer(peer, query), lambda row: service_health_shape(row, peer), "service-health"
+        )

@@ -22,7 +22,7 @@ from mesh.authz import authorize
 from mesh.errors import InvalidRequest
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.intention import WILDCARD, Intention
-from mesh.model.query import Answer, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
+from mesh.model.query import Answer, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions, of_peer
 from mesh.model.slices import Sliced, each
 from mesh.model.summary import (
     EXTERNAL_SOURCE,
@@ -171,6 +171,8 @@ class InternalUiApi(StateFamily):
         return result.response(_node_shape(nodes[0])) if nodes else ApiResponse(404, headers=result.headers)
 
     async def _services(self, request: ApiRequest) -> ApiResponse:
+        if peer := request.params.get("peer"):
+            return await self._peer_services(request, peer)
         summary: Answer[CatalogSummary] | None = None
 
         async def wait(backend: Backend, options: ReadOptions) -> None:
@@ -181,8 +183,6 @@ class InternalUiApi(StateFamily):
         summary = summary or await read_summary(self._backend(request), options)
         entries = [await self._backend(request).read(query, options) for query in GATEWAY_ENTRIES]
         result = ReadResult.of_all((summary.meta, *(answer.meta for answer in entries)), options)
-        if request.params.get("peer"):
-            return result.response([])  # cluster peering is not supported
         found = summary.value.services
         links = links_in((entry for answer in entries for entry in answer.value), found)
         if request.params.get("filter"):
@@ -191,6 +191,11 @@ class InternalUiApi(StateFamily):
         gateways = Counter(link.gateway for link in links)
         behind = {link.service for link in links if link.gateway in names}
         return result.response([_listed(one, gateways[one.name], one.name in behind) for one in found])
+
+    async def _peer_services(self, request: ApiRequest, peer: str) -> ApiResponse:
+        nodes, result = await self._read(request, of_peer(peer, ListNodeHealth()))
+        found = await run_sliced(_matching(nodes, matcher(request, "service-health"), peer))
+        return result.response([_listed(one, 0, is_behind=False) for one in found])
 
     async def _chosen(self, request: ApiRequest, options: ReadOptions) -> tuple[ServiceSummary, ...]:
         """Return one summary for each service, counting only the instances that match the request's `?filter=`."""
@@ -240,11 +245,11 @@ class InternalUiApi(StateFamily):
 
 
 def _matching(
-    nodes: Sequence[NodeHealth], matches: Callable[[Mapping[str, object]], bool]
+    nodes: Sequence[NodeHealth], matches: Callable[[Mapping[str, object]], bool], peer: str = ""
 ) -> Sliced[tuple[ServiceSummary, ...]]:
     rows = []
     for row in (yield from instances_in_steps(nodes)):
-        if matches(service_health_shape(row)):
+        if matches(service_health_shape(row, peer)):
             rows.append(row)
         yield
     return tuple((yield from summaries_in_steps(rows)).values())

@@ -26,6 +26,7 @@ from agent.system.runtime import Runtime
 from mesh.acl.secrets import HIDDEN
 from mesh.errors import InvalidRequest, Refused
 from mesh.model.command import PreparedQueryDelete, PreparedQuerySet, Rejected
+from mesh.model.peering import is_peer_name
 from mesh.model.prepared_query import (
     Failover,
     FailoverTarget,
@@ -197,10 +198,10 @@ class PreparedQueriesApi(StateFamily):
             return result.not_found(_NOT_FOUND)
         shape: QueryResult = {
             "Service": found.query.service.service,
-            "Nodes": [service_health_shape(row) for row in found.rows],
+            "Nodes": [service_health_shape(row, found.peer) for row in found.rows],
             "DNS": {"TTL": found.query.dns_ttl},
-            "Datacenter": found.datacenter or self._datacenter,
-            "PeerName": "",
+            "Datacenter": "" if found.peer else found.datacenter or self._datacenter,
+            "PeerName": found.peer,
             "Failovers": found.failovers,
             **result.repeated(),
         }
@@ -231,6 +232,14 @@ def _limit(request: ApiRequest) -> int:
         raise Refused(f'Bad limit: strconv.Atoi: parsing "{text[:64]}": invalid syntax') from None
 
 
+def _require_valid_peer(target: Fields) -> None:
+    peer = target.text("Peer")
+    if peer and target.text("Datacenter"):
+        raise InvalidRequest("Service.Failover.Targets: Peer cannot be set with Datacenter")
+    if peer and not is_peer_name(peer):
+        raise InvalidRequest(f"Service.Failover.Targets: Peer must be a DNS label in lower case, not {peer[:80]!r}")
+
+
 def _definition(body: object) -> PreparedQuery:
     """Parse a prepared query from a request body. Raises MalformedJson, InvalidRequest, Refused."""
     fields = Fields(body, _FIELDS)
@@ -238,7 +247,7 @@ def _definition(body: object) -> PreparedQuery:
     refuse_tenancy(service)
     for name in ("Peer", "SamenessGroup"):
         if service.text(name):
-            raise InvalidRequest(f"Service.{name} is not supported: this cluster has no peers")
+            raise InvalidRequest(f"Service.{name} is not supported; name peers in Service.Failover.Targets")
     failover = Fields(service.raw("Failover"), ("NearestN", "Datacenters", "Targets"), where="Service.Failover")
     targets = [
         Fields(target, ("Peer", "Datacenter", "Namespace", "Partition"), where="Service.Failover.Targets")
@@ -246,8 +255,8 @@ def _definition(body: object) -> PreparedQuery:
     ]
     if targets and (failover.integer("NearestN") or failover.texts("Datacenters")):
         raise Refused("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
-    if any(target.text("Peer") for target in targets):
-        raise InvalidRequest("Service.Failover.Targets: Peer is not supported: this cluster has no peers")
+    for target in targets:
+        _require_valid_peer(target)
     if fields.text("Token") == HIDDEN:
         raise Refused(f"Bad Token '{HIDDEN}': this is the placeholder for a redacted token; supply the real token")
     template = Fields(fields.raw("Template"), ("Type", "Regexp", "RemoveEmptyTags"), where="Template")

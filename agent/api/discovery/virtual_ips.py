@@ -8,6 +8,7 @@ from agent.http.body_types import Schema
 from agent.http.request import ApiRequest, ApiResponse, Route, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from mesh.model.command import VirtualIpsAssign
+from mesh.model.destinations import split_label
 from mesh.model.query import ListVirtualIps, ReadOptions
 from mesh.names import fold
 
@@ -67,10 +68,11 @@ class VirtualIpsApi(StateFamily):
         command = VirtualIpsAssign(fields.text("Service"), tuple(fields.texts("ManualVIPs")))
         before = (await backend.read(ListVirtualIps(), ReadOptions())).value
         found = require_applied(await backend.apply(command))
-        moved: list[FormerHolder] = [
-            {"ServiceName": {"Name": row.service}, "Peer": ""}
+        former = (
+            split_label(row.service)
             for row in before
             if fold(row.service) != fold(command.service) and not set(row.manual).isdisjoint(command.addresses)
-        ]
+        )
+        moved: list[FormerHolder] = [{"ServiceName": {"Name": name}, "Peer": origin.peer} for name, origin in former]
         shape: Assigned = {"Found": found, "UnassignedFrom": moved if found and moved else None}
         return json_response(shape)

@@ -8,6 +8,7 @@ import trio
 from agent.api.common import answers
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import ca_roots_shape, rfc3339
+from agent.api.local.caller_cluster import origin_of
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.ca.declarations import Declaration, declaration_of
 from agent.ca.leaves import Leaf
@@ -22,6 +23,7 @@ from agent.system.runtime import Runtime
 from mesh.acl.identities import require_namespace
 from mesh.acl.tenants import owner_of
 from mesh.authz import authorize
+from mesh.authz.peers import peer_caller
 from mesh.ca.leaf import pem_to_der, stated_in
 from mesh.ca.svid import read_svid
 from mesh.errors import InvalidIdentity, InvalidRequest
@@ -88,6 +90,7 @@ class AgentConnectApi(StateFamily):
         self._policies = ConnectionPolicies(backend, datacenter, cache, services)
         self._services = services
         self._leaves = leaves
+        self._unix_time_s = runtime.unix_time_s
         self._rng = runtime.random_source("agent-connect")
         self._default_allow = default_allow
 
@@ -184,12 +187,17 @@ class AgentConnectApi(StateFamily):
         source = identity.service
         if source is None:
             raise InvalidRequest("ClientCertURI not a valid Service identifier")
-        roots = (await self._agents_own.read(GetCaRoots(), ReadOptions())).value
-        if identity.trust_domain != roots.trust_domain:
-            reason = f"Identity from an external trust domain: {identity.trust_domain}"
-            return json_response({"Authorized": False, "Reason": reason})
         pem = fields.text("ClientCertPEM")
         caller = _caller_in(pem, identity) if pem else source
+        try:
+            origin = await origin_of(self._agents_own, self._datacenter, identity, target, pem, self._unix_time_s())
+        except InvalidIdentity as error:
+            return json_response({"Authorized": False, "Reason": str(error)})
+        if origin.peer:
+            caller = peer_caller(origin.peer, source)
+            source = caller.name
+        elif origin and not pem:  # the local catalog does not describe this caller
+            caller = ServiceRef(source, UNVERIFIED)
         by_intentions = await self._by_intentions(source, target)
         by_policies = await self._by_policies(caller, target) if by_intentions["Authorized"] else None
         return json_response(by_policies or by_intentions)

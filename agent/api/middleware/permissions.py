@@ -183,7 +183,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/discovery-chain/:service"): _here("service", "read", ":service"),
     ("POST", "/v1/discovery-chain/:service"): _here("service", "read", ":service"),
     ("GET", "/v1/exported-services"): _here("mesh", "read"),
-    ("GET", "/v1/imported-services"): ANYBODY,  # always empty
+    ("GET", "/v1/imported-services"): _rows("mesh"),
     ("PUT", "/v1/resources"): _here("mesh", "write"),
     ("DELETE", "/v1/resources"): _here("mesh", "write"),
     ("GET", "/v1/resources"): _rows("mesh"),

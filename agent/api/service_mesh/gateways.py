@@ -14,7 +14,14 @@ from agent.system.slices import run_sliced
 from mesh.model.check import NodeHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import WILDCARD
-from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ListServiceHealth, ReadOptions
+from mesh.model.query import (
+    ListConfigEntries,
+    ListImportedServices,
+    ListIntentions,
+    ListNodeHealth,
+    ListServiceHealth,
+    ReadOptions,
+)
 from mesh.model.summary import (
     ServiceSummary,
     catalog_summary_in_steps,
@@ -68,6 +75,13 @@ class ExportConsumers(TypedDict):
     """The consumers of an exported service."""
 
     Peers: list[str]
+
+
+class ImportedService(TypedDict):
+    """A service that a peer exports to this cluster."""
+
+    Service: str
+    SourcePeer: str
 
 
 class ExportedService(TypedDict):
@@ -155,6 +169,14 @@ class GatewaysApi(StateFamily):
             ),
             Route(
                 "GET",
+                "/v1/imported-services",
+                self._imported,
+                query=(*READ, "peer"),
+                summary="List the services that peers export to this cluster",
+                answer=list[ImportedService],
+            ),
+            Route(
+                "GET",
                 "/v1/internal/ui/gateway-services-nodes/:gateway",
                 self._summaries,
                 query=READ,
@@ -217,6 +239,10 @@ class GatewaysApi(StateFamily):
                     consumers.setdefault(service, set()).update(peers)
         rows = [{"Service": name, "Consumers": {"Peers": sorted(consumers[name])}} for name in sorted(consumers)]
         return ReadResult.of_all((entries.meta, nodes.meta), options).response(rows)
+
+    async def _imported(self, request: ApiRequest) -> ApiResponse:
+        query = ListImportedServices(request.params.get("peer"))
+        return await self._list_of(request, query, lambda row: {"Service": row.name, "SourcePeer": row.origin.peer})
 
     async def _summaries(self, request: ApiRequest) -> ApiResponse:
         gateway = request.capture("gateway", "Missing gateway name")

@@ -10,6 +10,11 @@ from agent.cli.common.value_file import read_argument
 
 _SHORT_ID_CHARACTERS = 8
 _TAGS_GAP = " " * 6
+_IMPORTS_HINT = "`mesh services imported-services` lists what each peer exports."
+
+_peer_flag = click.option(
+    "-peer", default="", help="List what this cluster peer exports, instead of the local catalog."
+)
 
 
 @click.group(cls=GoGroup)
@@ -37,6 +42,7 @@ def datacenters(*, output_format: str, **_: object) -> None:
     "filter_expression",
     help="Filter the nodes with this expression. @FILE reads it from a file, and - from standard input.",
 )
+@_peer_flag
 @api_flags
 @format_flag
 def nodes(
@@ -46,6 +52,7 @@ def nodes(
     node_meta: tuple[tuple[str, str], ...],
     near: str | None,
     filter_expression: str | None,
+    peer: str,
     output_format: str,
     **_: object,
 ) -> None:
@@ -54,11 +61,14 @@ def nodes(
     if filter_expression:
         filter_expression = read_argument(api, filter_expression).decode()
     path = "/v1/catalog/nodes" if service is None else f"/v1/catalog/service/{segment(service)}"
-    found = api.get(path, _parameters(node_meta, near, filter_expression))
+    found = api.get(path, _parameters(peer, node_meta, near, filter_expression))
     assert isinstance(found, list)
     rows = [row for row in found if isinstance(row, dict)]
     if output_format == "json":
         print_json(rows)
+        return
+    if not rows and peer:
+        click.echo(f"No nodes match; {_IMPORTS_HINT}", err=True)
         return
     if not rows:
         tell_unknown(api, (service or "",))
@@ -81,20 +91,21 @@ def nodes(
 @click.option(
     "-node-meta", "node_meta", type=Pair(), multiple=True, help="Include only the nodes that have this metadata."
 )
+@_peer_flag
 @api_flags
 @format_flag
 def services(
-    *, tags: bool, node: str | None, node_meta: tuple[tuple[str, str], ...], output_format: str, **_: object
+    *, tags: bool, node: str | None, node_meta: tuple[tuple[str, str], ...], peer: str, output_format: str, **_: object
 ) -> None:
     """List the services."""
     api = connect()
     found: dict[str, set[str]] = {}
     if node is None:
-        listed = api.get("/v1/catalog/services", _parameters(node_meta, None, None))
+        listed = api.get("/v1/catalog/services", _parameters(peer, node_meta))
         assert isinstance(listed, dict)
         found = {name: _strings(service_tags) for name, service_tags in listed.items()}
     else:
-        answer = api.get(f"/v1/catalog/node/{segment(node)}")
+        answer = api.get(f"/v1/catalog/node/{segment(node)}", _parameters(peer))
         on_node = answer.get("Services") if isinstance(answer, dict) else {}
         assert isinstance(on_node, dict)
         for instance in on_node.values():
@@ -103,7 +114,8 @@ def services(
     if output_format == "json":
         print_json({name: sorted(found[name]) for name in sorted(found)})
     elif not found:
-        click.echo("No services match; `mesh catalog services` without flags lists all.", err=True)
+        hint = _IMPORTS_HINT if peer else "`mesh catalog services` without flags lists all."
+        click.echo(f"No services match; {hint}", err=True)
     elif tags:
         print_columns([[name, ",".join(sorted(found[name]))] for name in sorted(found)], gap=_TAGS_GAP)
     else:
@@ -111,8 +123,13 @@ def services(
             click.echo(name)
 
 
-def _parameters(node_meta: tuple[tuple[str, str], ...], near: str | None, filter_expression: str | None) -> Params:
-    params: dict[str, str | int | list[str]] = {}
+def _parameters(
+    peer: str,
+    node_meta: tuple[tuple[str, str], ...] = (),
+    near: str | None = None,
+    filter_expression: str | None = None,
+) -> Params:
+    params: dict[str, str | int | list[str]] = {"peer": peer} if peer else {}
     if node_meta:
         params["node-meta"] = [f"{key}:{value}" for key, value in node_meta]
     if near:

@@ -60,7 +60,7 @@ from mesh.acl.commands import writer_of
 from mesh.acl.rights import ALL_RIGHTS, Rights, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter, UnknownToken
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
-from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions
+from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions, ReadPeer
 
 # Timeout for relaying to another datacenter. It is generous, because the caller's own timeout cancels the call.
 ELSEWHERE_S = WAIT_S_MAX * (1 + WAIT_JITTER_SHARE) + 2 * RPC_TIMEOUT_S
@@ -377,7 +377,8 @@ class ServerBackend(AskingBackend):
         change, because the calling agent may run an older version or be in another datacenter.
         """
         query = cast(Asks[object], call.query)  # the result type varies by query, and is only passed through here
-        speaker = self._guard.of_prepared(call.asker) if isinstance(query, ListServiceHealth) else call.asker
+        is_health = isinstance(query.query if isinstance(query, ReadPeer) else query, ListServiceHealth)
+        speaker = self._guard.of_prepared(call.asker) if is_health else call.asker
 
         async def read(wait_s: float) -> bytes:
             options = replace(call.options, wait_s=wait_s)

@@ -332,11 +332,6 @@ async def test_ports_that_make_no_sense_are_refused(api, given, text):
     assert (answer.status_code, text in answer.text) == (400, True), answer.text
 
 
-async def test_another_clusters_instances_are_not_ours(api):
-    answer = await api.get("/v1/health/service/web", peer="east")
-    assert (answer.status_code, answer.text) == (400, "there is no peer 'east': cluster peering is not supported")
-
-
 async def test_deregister_takes_the_service_the_check_or_the_node(api):
     await api.put("/v1/catalog/register", WEB)
     assert (await api.put("/v1/catalog/deregister", {"Node": "n1", "CheckID": "disk"})).text == "true"

@@ -9,13 +9,29 @@
  */
 /** @typedef {{verdict: "allow" | "deny" | "paths", rule: Intention | null, isOwn: boolean, isAudit: boolean}} Decision `isOwn`: the rule names both services exactly. */
 
+/** Return a service's name as a caller: `web`, or `peer:east/web` for a peer's. @param {string} service @param {string} [peer] */
+export function callerName(service, peer) {
+  return peer ? `peer:${peer}/${service}` : service;
+}
+
+/** Split a caller's name. This is the inverse of `callerName`. @param {string} caller @returns {{Name: string, Peer?: string}} */
+export function splitCaller(caller) {
+  const found = /^peer:([^/]+)\/(.+)$/.exec(caller);
+  return found ? { Name: found[2], Peer: found[1] } : { Name: caller };
+}
+
+/** @param {Intention} rule */
+export function sourceOf(rule) {
+  return callerName(rule.SourceName, rule.SourcePeer);
+}
+
 /** Index intentions by source and destination. @param {Intention[]} intentions highest precedence first */
 export function byPair(intentions) {
   /** @type {Map<string, Intention>} */
   const rules = new Map();
   for (const one of intentions) {
-    const key = keyOf(one.SourceName, one.DestinationName);
-    if (!one.SourcePeer && !rules.has(key)) rules.set(key, one);
+    const key = keyOf(sourceOf(one), one.DestinationName);
+    if (!rules.has(key)) rules.set(key, one);
   }
   return rules;
 }
@@ -25,8 +41,14 @@ export function byPair(intentions) {
  * @returns {Decision}
  */
 export function decide(rules, otherwise, source, destination) {
-  const pairs = [[source, destination], ["*", destination], [source, "*"], ["*", "*"]];
+  const peer = splitCaller(source).Peer;
+  const any = callerName("*", peer);
+  const pairs = [[source, destination], [any, destination], [source, "*"], [any, "*"]];
   const rule = pairs.map(([from, to]) => rules.get(keyOf(from, to))).find(Boolean) ?? null;
+  if (!rule && peer && otherwise === "allow") {
+    const local = [destination, "*"].map((to) => decide(rules, otherwise, "*", to)).filter((one) => one.verdict !== "allow");
+    if (local.length) return { ...(local.find((one) => !one.isAudit) ?? local[0]), verdict: "deny" }; // a local `*` can only deny a peer's caller
+  }
   const verdict = !rule ? otherwise : rule.Permissions?.length ? "paths" : rule.Action === "deny" ? "deny" : "allow";
   const isOwn = rule !== null && rule.SourceName !== "*" && rule.DestinationName !== "*";
   return { verdict, rule, isOwn, isAudit: rule?.Meta?.["mesh-intentions"] === "audit" };

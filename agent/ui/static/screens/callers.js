@@ -11,12 +11,13 @@ import { live } from "../core/reads.js";
 import { mayWrite, right } from "../core/rights.js";
 import { settings } from "../core/settings.js";
 import { name, short, visible } from "../core/text.js";
-import { all, isAudited, saying } from "./intentions.js";
+import { callerName, sourceOf, splitCaller } from "../core/verdicts.js";
+import { isAudited, saying, sourceText } from "./intentions.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
 /** @typedef {import("../core/page.js").Page} Page */
 /** @typedef {import("../core/verdicts.js").Intention} Intention */
-/** @typedef {{Name: string, Action?: string, Description?: string, Permissions?: unknown[]}} Source */
+/** @typedef {{Name: string, Peer?: string, Action?: string, Description?: string, Permissions?: unknown[]}} Source */
 
 const SINCE = "15m";
 const EDGES_SHOWN = 50;
@@ -63,6 +64,11 @@ function isSame(one, other) {
   return one.toLowerCase() === other.toLowerCase();
 }
 
+/** @param {Source} source */
+function nameOf(source) {
+  return callerName(String(source.Name), source.Peer);
+}
+
 /** Return an entry's sources as editable text. @param {any} entry */
 function textOf(entry) {
   return written((entry?.Sources ?? []).map((/** @type {any} */ source) => Object.fromEntries(WRITTEN.filter((field) => source[field]).map((field) => [field, source[field]]))));
@@ -89,21 +95,21 @@ function form(page, text, isReadOnly, change) {
   if (!sources) return h("p", { class: "notice warning" }, "The JSON below is not a valid list of sources.");
   const asked = page.query.get("source");
   const set = (/** @type {number} */ at, /** @type {Partial<Source>} */ values) => change(sources.map((one, place) => (place === at ? { ...one, ...values } : one)));
-  const isMissing = asked && !sources.some((one) => isSame(String(one.Name), asked));
-  const audited = new Set(page.answers.rules.filter((/** @type {Intention} */ rule) => isSame(rule.DestinationName, page.params.service) && isAudited(rule)).map((/** @type {Intention} */ rule) => rule.SourceName));
+  const isMissing = asked && !sources.some((one) => isSame(nameOf(one), asked));
+  const audited = new Set(page.answers.rules.filter((/** @type {Intention} */ rule) => isSame(rule.DestinationName, page.params.service) && isAudited(rule)).map(sourceOf));
   const add = (/** @type {Partial<Source>} */ source) => {
     change([...sources, { Name: "", Action: "allow", ...source }]);
     requestAnimationFrame(() => /** @type {HTMLElement | null} */ (document.querySelector(".callers li:last-child input"))?.focus()); // the new row is rendered by then
   };
   return [
     sources.length === 0 && h("p", { class: "none" }, "No intention names this destination. Wildcard intentions apply, and then the default policy."),
-    h("ol", { class: "callers" }, sources.map((source, at) => caller(source, { isAsked: source.Name === asked, isAudited: audited.has(source.Name), isReadOnly }, (values) => set(at, values), () => change(sources.filter((_, place) => place !== at))))),
+    h("ol", { class: "callers" }, sources.map((source, at) => caller(source, { isAsked: nameOf(source) === asked, isAudited: audited.has(nameOf(source)), isReadOnly }, (values) => set(at, values), () => change(sources.filter((_, place) => place !== at))))),
     !isReadOnly && h(
       "p",
       { class: "buttons" },
       h("button", { type: "button", onclick: () => add({}) }, "Add source"),
-      isMissing && h("button", { type: "button", onclick: () => add({ Name: asked }) }, "Allow ", name(asked)),
-      isMissing && h("button", { type: "button", onclick: () => add({ Name: asked, Action: "deny" }) }, "Deny ", name(asked)),
+      isMissing && h("button", { type: "button", onclick: () => add(splitCaller(asked)) }, "Allow ", name(asked)),
+      isMissing && h("button", { type: "button", onclick: () => add({ ...splitCaller(asked), Action: "deny" }) }, "Deny ", name(asked)),
     ),
   ];
 }
@@ -115,6 +121,7 @@ function caller(source, { isAsked, isAudited, isReadOnly }, set, remove) {
     "li",
     { class: isAsked ? "asked" : undefined },
     h("label", null, "Source (* for any)", h("input", { value: String(source.Name ?? ""), readonly: isReadOnly, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => set({ Name: event.target.value }) })),
+    h("label", null, "Peer (empty for local)", h("input", { value: String(source.Peer ?? ""), readonly: isReadOnly, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => set({ Peer: event.target.value || undefined }) })),
     count
       ? h("span", null, `${counted(count, "L7 permission")} (see the JSON below)`)
       : h("label", null, "Action", h(
@@ -125,7 +132,7 @@ function caller(source, { isAsked, isAudited, isReadOnly }, set, remove) {
         )),
     h("label", null, "Description", h("input", { value: String(source.Description ?? ""), readonly: isReadOnly, oninput: (/** @type {any} */ event) => set({ Description: event.target.value || undefined }) })),
     isAudited && h("p", { class: "audited" }, "▲ Audit mode: calls that this intention would deny are counted but allowed."),
-    !isReadOnly && h("button", { type: "button", "aria-label": `Remove the intention for ${short(String(source.Name))}`, onclick: remove }, "Remove"),
+    !isReadOnly && h("button", { type: "button", "aria-label": `Remove the intention for ${short(nameOf(source))}`, onclick: remove }, "Remove"),
   );
 }
 
@@ -137,7 +144,7 @@ function wider(page) {
     "p",
     null,
     found.length
-      ? ["For sources not listed above: ", found.map((rule, at) => [at > 0 && "; ", name(all(rule.SourceName)), ` → any service: ${saying(rule)}`]), ". ", h("a", { href: page.link(["intentions", "*"]) }, "Edit")]
+      ? ["For sources not listed above: ", found.map((rule, at) => [at > 0 && "; ", sourceText(rule), ` → any service: ${saying(rule)}`]), ". ", h("a", { href: page.link(["intentions", "*"]) }, "Edit")]
       : `Sources not listed above are ${settings.intentions === "deny" ? "denied" : "allowed"} by the default policy.`,
   );
 }

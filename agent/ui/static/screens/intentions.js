@@ -8,7 +8,7 @@ import { every, live, minor } from "../core/reads.js";
 import { settings } from "../core/settings.js";
 import { table } from "../core/table.js";
 import { name, short } from "../core/text.js";
-import { byPair, decide } from "../core/verdicts.js";
+import { byPair, decide, sourceOf } from "../core/verdicts.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
 /** @typedef {import("../core/verdicts.js").Intention} Intention */
@@ -55,24 +55,29 @@ function rules(page) {
   return table(page, {
     caption: "Intentions",
     rows: /** @type {Intention[]} */ (page.answers.rules),
-    key: (rule) => `${rule.SourceName} ${rule.DestinationName}`,
-    text: (rule) => `${rule.SourceName} ${rule.DestinationName} ${/** @type {any} */ (rule).Description ?? ""}`,
+    key: (rule) => `${sourceOf(rule)} ${rule.DestinationName}`,
+    text: (rule) => `${sourceOf(rule)} ${rule.DestinationName} ${/** @type {any} */ (rule).Description ?? ""}`,
     none: `No intentions yet. The default policy ${settings.intentions === "deny" ? "denies" : "allows"} all calls.`,
     columns: [
-      { title: "Source", by: (rule) => rule.SourceName, cell: (rule) => name(all(rule.SourceName)) },
+      { title: "Source", by: sourceOf, cell: sourceText },
       { title: "Action", by: saying, cell: saying },
       {
         title: "Destination",
         by: (rule) => rule.DestinationName,
-        cell: (rule) => h("a", { href: page.link(["intentions", rule.DestinationName], { source: rule.SourceName }) }, name(all(rule.DestinationName))),
+        cell: (rule) => h("a", { href: page.link(["intentions", rule.DestinationName], { source: sourceOf(rule) }) }, name(all(rule.DestinationName))),
       },
       { title: "Description", isMinor: true, cell: (rule) => name(/** @type {any} */ (rule).Description) },
     ],
   });
 }
 
+/** Render an intention's source, with its peer if it has one. @param {Intention} rule */
+export function sourceText(rule) {
+  return [name(all(rule.SourceName)), rule.SourcePeer ? [" from peer ", name(rule.SourcePeer)] : null];
+}
+
 /** @param {string} service */
-export function all(service) {
+function all(service) {
   return service === "*" ? "* (any service)" : service;
 }
 
@@ -80,16 +85,18 @@ export function all(service) {
 function matrix(page) {
   const rules = byPair(page.answers.rules);
   const known = page.answers.mesh.Services.filter((/** @type {any} */ one) => one.InMesh).map((/** @type {any} */ one) => one.Name);
-  const ruled = page.answers.rules.flatMap((/** @type {Intention} */ one) => [one.SourceName, one.DestinationName]);
+  const ruled = page.answers.rules.flatMap((/** @type {Intention} */ one) => (one.SourcePeer ? [one.DestinationName] : [one.SourceName, one.DestinationName]));
   const names = [...new Set([...known, ...ruled])].filter((one) => one !== "*").sort();
-  const [callers, called] = ["caller", "called"].map((side) => chosen(page, names, side));
+  const ofPeers = /** @type {Intention[]} */ (page.answers.rules).filter((one) => one.SourcePeer).map(sourceOf);
+  const callers = chosen(page, [...names, ...new Set(ofPeers.sort())], "caller");
+  const called = chosen(page, names, "called");
   const seen = new Map((page.answers.traffic?.Edges ?? []).map((/** @type {any} */ edge) => [`${edge.Source}\n${edge.Destination}`, edge.Requests]));
   if (!names.length) return h("p", { class: "none" }, "No services yet.");
   return [
     h("div", { class: "tools", role: "search" }, search(page, "caller", "Sources"), search(page, "called", "Destinations")),
     (callers.length > SIDE_MAX || called.length > SIDE_MAX) &&
       h("p", { class: "none" }, `${whole(names.length)} services. Only the first ${SIDE_MAX} sources and destinations are shown; search to find others.`),
-    h("p", { class: "legend" }, "✓ allowed  ✖ denied  ◐ depends on the request. Grey background: an intention names both services. Numbers: requests in the last 15 minutes."),
+    h("p", { class: "legend" }, "✓ allowed  ✖ denied  ◐ depends on the request. Grey background: an intention names both services. Numbers: requests in the last 15 minutes.", ofPeers.length > 0 && " A peer can call only the services that are exported to it."),
     h(
       "div",
       { class: "wide", tabindex: "0", role: "region", "aria-label": "Intentions by source and destination" },
