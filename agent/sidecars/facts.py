@@ -170,7 +170,8 @@ class ClusterFacts:
                 self._arrived.discard(key)
                 if isinstance(watch.query, ListServiceHealth):
                     self.chains.forget(watch.query.service)
-                elif isinstance(watch.query, ListImportedHealth):
+                elif isinstance(watch.query, ListImportedHealth) and watch.query.origin.peer:
+                    # The chain of `api@dc2` may still be in use: a redirect ends this watch too.
                     self.chains.forget(remote_label(watch.query.service, watch.query.origin))
                 elif isinstance(watch.query, ResolvePreparedQuery):
                     self.chains.forget(query_label(watch.query.name))
@@ -329,8 +330,9 @@ class ClusterFacts:
         async def ask() -> None:
             read: Callable[[ReadOptions], Awaitable[Answer[object]]] = partial(self._backend.read, watch.query)
             if isinstance(watch.query, REMOTE_QUERIES):
-                has_result, is_awaited = watch.answer is not None, self._awaits_import(watch)
-                read = RemoteRead(self._backend, watch.query, self._rng, has_result=has_result, is_awaited=is_awaited)
+                has_result = watch.answer is not None
+                on_wait = answered if self._awaits_import(watch) else None  # other queries must not wait for an import
+                read = RemoteRead(self._backend, watch.query, self._rng, has_result=has_result, on_wait=on_wait)
             try:
                 with scope:
                     name = type(watch.query).__name__

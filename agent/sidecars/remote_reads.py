@@ -1,8 +1,8 @@
-"""The reads behind calls to other clusters. Local traffic waits for their first result, so each one must have one."""
+"""The reads behind calls to other clusters. A new sidecar waits for their first result, so each must have one."""
 
 import logging
 import random
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, cast
 
 import trio
@@ -39,8 +39,8 @@ NEAREST_DATACENTERS: Final = AskDatacenters()
 REMOTE_QUERIES: Final = (ListRemoteClusters, ListMeshGateways, ListImportedServices, ListImportedHealth, AskDatacenters)
 
 POLL_S = 30.0  # for the order of the datacenters, and for a query that the servers reject
-# The leader imports a datacenter's service once it is watched. Until then, a sidecar keeps its previous configuration
-# for at most this long, so that a new redirect fails no call.
+# The leader imports a datacenter's service once it is watched. Until then, a sidecar that has no other instances keeps
+# its previous upstreams for at most this long, so that a new redirect fails no call.
 IMPORT_WAIT_S = 1.0
 
 
@@ -68,12 +68,21 @@ def awaits_import(query: Asks[object], remotes: Iterable[RemoteCluster]) -> bool
 
 
 class RemoteRead:
-    """A blocking read of one of REMOTE_QUERIES. Its result is empty while the servers are too old for it."""
+    """A blocking read of one of REMOTE_QUERIES. Its result is empty while the servers are too old for it.
+
+    With `on_wait`, an empty first result is held back for IMPORT_WAIT_S, and `on_wait` is called when that begins.
+    """
 
     def __init__(
-        self, backend: Backend, query: Asks[object], rng: random.Random, *, has_result: bool, is_awaited: bool
+        self,
+        backend: Backend,
+        query: Asks[object],
+        rng: random.Random,
+        *,
+        has_result: bool,
+        on_wait: Callable[[], None] | None,
     ) -> None:
-        self._is_awaited = is_awaited
+        self._on_wait = on_wait
         self._backend = backend
         self._query = query
         self._rng = rng
@@ -85,7 +94,8 @@ class RemoteRead:
                 answer = Answer((), ReadMeta(0))
                 break
             await trio.sleep(with_jitter(POLL_S, self._rng))
-        if self._is_awaited and not self._has_result and not answer.value and answer.meta.index:
+        if self._on_wait is not None and not self._has_result and not answer.value and answer.meta.index:
+            self._on_wait()
             with trio.move_on_after(IMPORT_WAIT_S):
                 answer = await self._attempt(replace(options, min_index=answer.meta.index)) or answer
         self._has_result = True

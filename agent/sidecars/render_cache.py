@@ -5,6 +5,8 @@ import operator
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from agent.ca.leaves import Leaf
 from agent.credentials.store import Credentials
 from agent.jwks.key_sets import KeySets
@@ -15,7 +17,7 @@ from mesh.effective.config import MESH_WIDE_KEYS
 from mesh.errors import ConfigError
 from mesh.jwt.rules import KeySource
 from mesh.model.ca import CaRoots
-from mesh.model.query import ListServiceHealth
+from mesh.model.query import ListImportedHealth, ListServiceHealth
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
@@ -100,11 +102,15 @@ class CachedRenderer:
     ) -> SidecarConfig | None:
         """Return the sidecar's configuration, or None if it cannot be served or a query result is still missing.
 
-        Invalid parts keep their value from `accepted`, the configuration that the workers have.
+        Invalid parts keep their value from `accepted`, the configuration that the workers have. So do the upstreams
+        while one of them awaits the import of its only instances.
         """
         chains = self._cluster.chains
-        answers = [self._cluster.answer(query) for query in sidecar.queries(chains)]
-        if not all(answers) or not self._cluster.has_entries:
+        queries = list(sidecar.queries(chains))
+        answers = [self._cluster.answer(query) for query in queries]
+        missing = [query for query, answer in zip(queries, answers, strict=True) if answer is None]
+        lacks_only_imports = accepted is not None and all(isinstance(one, ListImportedHealth) for one in missing)
+        if (missing and not lacks_only_imports) or not self._cluster.has_entries:
             return None  # without its rules, the sidecar would deny or allow every caller
         proxy_id = sidecar.service.service_id
         former = self.last(proxy_id)
@@ -124,8 +130,12 @@ class CachedRenderer:
         unclear = (
             f"upstream {name} keeps its previous configuration: {problem}" for name, problem in problems if problem
         )
-        config, faults = _servable(result.config, accepted)
-        warnings, idle = (*result.warnings, *unclear, *faults), unserved(result.config)
+        if missing and accepted is not None and self._awaits_instances(sidecar):
+            config, _faults = _servable(replace(result.config, outbound=accepted.outbound), accepted)
+            warnings, idle = former.warnings, former.unserved
+        else:
+            config, faults = _servable(result.config, accepted)
+            warnings, idle = (*result.warnings, *unclear, *faults), unserved(result.config)
         idle -= {
             name for name in sidecar.upstreams if chains.problem(name, sidecar.namespace)
         }  # these have a warning of their own
@@ -138,6 +148,17 @@ class CachedRenderer:
         if rendered.key_sources != former.key_sources:
             self._follow_keys()
         return config
+
+    def _awaits_instances(self, sidecar: Sidecar) -> bool:
+        """Return whether a target has no healthy instance, and an import that has not arrived may bring one."""
+        cluster = self._cluster
+        chains = filter(None, (cluster.chains.of(name, sidecar.namespace) for name in sidecar.chained))
+        return any(
+            any(group.elsewhere and cluster.answer(health_of(group.label)) is None for group in target.instances)
+            and all(row.status == "critical" for group in target.instances for row in cluster.instances(group.label))
+            for chain in chains
+            for target in (chain.target, *chain.targets)
+        )
 
     def _follow_credentials(self, sidecar: Sidecar) -> tuple[Mapping[CredentialRef, Credential], bool]:
         """Follow the certificates with which the sidecar originates TLS. Return them, and whether all are loaded."""

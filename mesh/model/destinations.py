@@ -24,7 +24,7 @@ def remote_label(name: str, origin: Origin) -> str:
 def split_label(label: str) -> tuple[str, Origin]:
     """Return the name and the cluster of a label. This is the inverse of `remote_label`."""
     name, _at, where = label.partition("@")
-    if not where or label.startswith(_QUERY_PREFIX):
+    if not name or where in ("", PEER_PREFIX) or label.startswith(_QUERY_PREFIX):
         return label, _LOCAL
     return name, Origin(peer=where.removeprefix(PEER_PREFIX)) if where.startswith(PEER_PREFIX) else Origin(where)
 

@@ -28,7 +28,7 @@ from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_of, ip_address, matchi
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
 from mesh.proxyconfig.port_routes import ChainPorts, PortTarget
-from mesh.proxyconfig.regions import by_region
+from mesh.proxyconfig.regions import by_region, for_policy
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.resources.names import home_of
@@ -250,6 +250,7 @@ class UpstreamRender:
     def _meshed(self, at_port: PortTarget, protocol: str) -> TargetConfig:
         here, target, port = self._here, at_port.target, at_port.port
         policy = self._settings.target_policy(self._chain, target, at_port.numbers)
+        target = for_policy(target, policy)
         groups = [self.remote_group(one) if one.elsewhere else None for one in target.instances]
         identities = [
             remote.spiffe_id if remote else self._local_id(one.service)
@@ -263,7 +264,7 @@ class UpstreamRender:
             service=first.service,
             expected_spiffe_ids=tuple(dict.fromkeys(filter(None, identities))) or (self._local_id(first.service),),
             expected_namespaces=() if "" in namespaces else tuple(sorted(namespaces)),
-            endpoints=by_region(endpoints, target, policy, here.locality or here.datacenter),
+            endpoints=by_region(endpoints, target, policy, here.locality, here.datacenter),
             datacenter=first.elsewhere or here.datacenter,
             spans_clusters=any(groups),
             imported=first.label if first.elsewhere else "",

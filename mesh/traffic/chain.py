@@ -140,10 +140,13 @@ def _groups(chain: Chain) -> Iterator[Instances]:
 
 
 def gateway_mode(config: TrafficConfig, service: str) -> str:
-    """Return the mesh gateway mode that a service's service-defaults set, or else the proxy-defaults."""
+    """Return the mesh gateway mode that the proxy-defaults set, or else a destination's service-defaults.
+
+    Consul merges the proxy-defaults into each upstream of a caller, which overrides the mode of the chain's targets.
+    """
     entries = (
-        config.service(service).entry("service-defaults") if service else None,
         config.entries.get(PROXY_DEFAULTS),
+        config.service(service).entry("service-defaults") if service else None,
     )
     return next(filter(None, (lenient_body(one).table("MeshGateway").text("Mode") for one in entries)), "")
 

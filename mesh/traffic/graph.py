@@ -125,7 +125,9 @@ def related_services(entry: ConfigEntry) -> frozenset[str]:
     """
     known: frozenset[str] | None = entry.__dict__.get("related_services")
     if known is None:
-        known = entry.__dict__["related_services"] = _related_services(entry)
+        # The local entries of `api` apply to `api@dc2`, but not to a peer's service.
+        labels = map(split_label, _related_services(entry))
+        known = entry.__dict__["related_services"] = frozenset(name for name, origin in labels if not origin.peer)
     return known
 
 
@@ -197,6 +199,7 @@ class _Compiler:
         self._targets: dict[str, Target] = {}
         self._customized: set[str] = set()
         self._depth = 0  # of nested splitters
+        self._labelled: set[str] = set()  # the IDs of the targets that were named as `api@peer=east`
 
     def compile(self) -> Graph:
         start = self._router() or self._next(self._service)
@@ -204,6 +207,8 @@ class _Compiler:
         self._flatten()
         self._drop_unreachable(start)
         branching = any(isinstance(node, Node) for node in self._nodes.values())
+        if branching and not self._protocol:  # every split leads to a peer
+            self._agree_on_protocol(self._service)
         if branching and not is_http_like(self._protocol):
             raise ConfigError(
                 f'discovery chain "{self._service}" uses a protocol "{self._protocol}" that does not permit advanced '
@@ -309,9 +314,12 @@ class _Compiler:
         """Return the configuration of the target's service.
 
         For a target in a peer cluster, the configuration of a local service with the same name is used only if the
-        discovery chain already depends on that service, as in Consul. Otherwise the two could be unrelated.
+        discovery chain already depends on that service, as in Consul. Otherwise the two could be unrelated. It is
+        never used for a target that was named by its label.
         """
-        if target.peer and fold(target.service) not in concerned_services(self._service, self._config.entries):
+        if target.id in self._labelled or (
+            target.peer and fold(target.service) not in concerned_services(self._service, self._config.entries)
+        ):
             return TrafficConfig().service(target.service)
         return self._service_config(target.service)
 
@@ -418,8 +426,12 @@ class _Compiler:
     def _target(self, service: str, subset: str = "", datacenter: str = "", peer: str = "") -> Target:
         service, origin = split_label(service)  # a route may name a remote service without a resolver
         if origin:
-            subset, datacenter, peer = "" if origin.peer else subset, origin.datacenter, origin.peer
+            datacenter, peer = origin.datacenter, origin.peer
         target = Target(service, subset, "" if peer else datacenter or self._datacenter, peer)
+        if origin.peer:
+            if subset:
+                raise ConfigError(f"remove the subset {subset} of {service} in {peer}: a peer's service has no subsets")
+            self._labelled.add(target.id)
         return self._targets.get(target.id, target)
 
     def _rewritten(self, target: Target, given: Table, datacenter: str = "") -> Target:

@@ -208,7 +208,7 @@ class _Change:
             for service in listener.tables("Services"):
                 name = service.text("Name")
                 graph = self._graph(name) if name != WILDCARD else None
-                if graph is None or graph.protocol == wanted:
+                if graph is None or graph.protocol in ("", wanted):  # the protocol of a peer's service is unknown
                     continue
                 plain = isinstance(graph.nodes[graph.start], Resolver)
                 if strictly or wanted != "tcp" or not plain:

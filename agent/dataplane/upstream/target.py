@@ -284,7 +284,8 @@ class PooledTarget(TargetBase):
         """Return the endpoint for an attempt of a target that `fails_over`, or None if all have been tried."""
         now, balancer = self.reactor.now, self.balancer
         endpoint = None if tried else balancer.choose(now, request_hash)
-        if endpoint is None:
+        # Panic mode would spread requests over the suspended endpoints of all clusters, whose links may be cut.
+        if endpoint is None or (not endpoint.usable and endpoint.eligible):
             level, hosts = next_candidates(balancer.levels, tried)
             # Without candidates, only panic mode has an endpoint left.
             endpoint = balancer.choose_among(level, hosts, now, request_hash) or balancer.choose(

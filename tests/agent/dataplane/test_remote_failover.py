@@ -1,6 +1,7 @@
 """Real requests fail over to other datacenters on connection failures alone: no health check ever fails here."""
 
 import contextlib
+import random
 import socket
 from collections import Counter
 
@@ -8,11 +9,16 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from agent.dataplane.io.reactor import Reactor
+from agent.dataplane.io.resolver import Names
+from agent.dataplane.telemetry.metrics import TargetMetrics
+from agent.dataplane.upstream.target import PooledTarget
 from mesh.client_hello import ClientHelloParser
-from mesh.model.command import ImportsApply, RemoteClusterSet
+from mesh.model.command import ImportsApply, Register, RemoteClusterSet
 from mesh.model.query import GetCaRoots, ListServiceHealth, ReadOptions
 from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteCluster, instance_key
 from mesh.proxy.failover import PENALTY_S_MAX
+from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.proxyconfig.server_names import instance_server_name
 from tests.support.field_table import manifest
 from tests.support.managed_sidecars import settle
@@ -225,3 +231,29 @@ async def test_locality_failover_prefers_the_named_region(autojump_clock):
         await dc1.apply(HTTP, rule("dc1", "dc3"))
         await kill(dc3)
         assert await sites(dc1) == {"dc2"}
+
+
+async def test_a_resolvers_failover_outlasts_a_locality_failover_for_another_port(autojump_clock):
+    locality = {"localityLbSetting": {"failover": [{"from": "dc1", "to": "dc2"}]}}
+    policy = {"portLevelSettings": [{"port": {"number": 1}, "loadBalancer": locality}]}
+    async with datacenters(0, 1) as (dc1, _dc2):
+        await dc1.apply(HTTP, FAILOVER, manifest("DestinationRule", {"host": "api", "trafficPolicy": policy}))
+        assert await sites(dc1, 1) == {"dc2"}
+
+
+async def test_a_caller_without_a_region_prefers_its_own_datacenter(autojump_clock):
+    locality = {"localityLbSetting": {"failover": [{"from": "dc1", "to": "dc2"}]}}
+    async with datacenters(1, 1) as (dc1, _dc2):
+        (local,) = await read(dc1, ListServiceHealth("api", connect=True))
+        await dc1.backend.apply(Register(replace(local.node, meta={"region": "us-east"})))
+        await dc1.apply(HTTP, manifest("DestinationRule", {"host": "api", "trafficPolicy": {"loadBalancer": locality}}))
+        assert await sites(dc1, 1) == {"dc1"}
+
+
+async def test_when_all_are_suspended_the_local_instance_is_tried_first(autojump_clock):
+    target = PooledTarget(Reactor(), random.Random(0), TargetMetrics({"envoy_cluster_name": "api"}), Names())
+    endpoints = tuple(EndpointConfig(str(at), f"192.0.2.{at}", 1, priority=min(at, 1)) for at in range(10))
+    target.update(TargetConfig("api", (), endpoints=endpoints, spans_clusters=True))
+    for endpoint in target.endpoints:
+        endpoint.suspend()
+    assert {target.fail_over(None, ()).id for _ in range(10)} == {"0"}

@@ -5,12 +5,16 @@ import trio
 from msgspec.structs import replace
 
 from agent.rpc.failures import unknown_to_server
+from agent.sidecars.chain_check import check_chains
+from agent.sidecars.facts import ASKED_AT_ONCE
 from agent.sidecars.remote_reads import IMPORT_WAIT_S, POLL_S, REMOTE_QUERIES
+from mesh.errors import Refused
 from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.command import (
     ConfigEntrySet,
     ImportsApply,
+    IntentionUpsert,
     PreparedQueryDelete,
     PreparedQuerySet,
     Register,
@@ -19,6 +23,7 @@ from mesh.model.command import (
     VirtualIpsBegin,
 )
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.intention import Intention
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
 from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteCluster, instance_key
 from mesh.proxyconfig.server_names import instance_server_name
@@ -123,7 +128,7 @@ async def test_a_peers_rows_cannot_make_a_target_invalid(autojump_clock, backend
 @pytest.mark.parametrize("first", range(7))
 async def test_the_first_setting_of_the_gateway_mode_wins(autojump_clock, backend, first):
     modes = ["" if at < first else "remote" if at == first else "none" for at in range(7)]
-    upstream, override, proxy, defaults, own, destination, everywhere = ({"Mode": mode} for mode in modes)
+    upstream, override, proxy, defaults, own, everywhere, destination = ({"Mode": mode} for mode in modes)
     await imports(backend, DC2, row("10.2.0.1"), gateways=GATEWAYS[:1])
     overrides = [
         {"Name": "api", "MeshGateway": override},
@@ -199,6 +204,76 @@ async def test_a_new_redirect_waits_briefly_for_the_import(autojump_clock, backe
         await settle(IMPORT_WAIT_S + 0.1)
         assert places(agent) == []
         assert "api in dc3 has no known instances" in problems(agent)
+
+
+async def test_awaited_imports_do_not_delay_a_deny(autojump_clock, backend):
+    await register_api(backend)
+    await backend.apply(RemoteClusterSet(cluster(DC2)))
+    many = [Upstream(f"far-{at}", datacenter="dc2", local_bind_port=at + 1) for at in range(ASKED_AT_ONCE + 1)]
+    async with caller(backend, API) as agent:
+        await settle()
+        agent.services.put(WEB, proxy_of("web", upstreams=(API, *many)))
+        await settle()
+        await backend.apply(IntentionUpsert(Intention("intruder", "web", "deny")))
+        await settle()
+        assert (len(agent.served().inbound.intentions), len(agent.served().outbound), problems(agent)) == (1, 1, "")
+        await settle(IMPORT_WAIT_S)
+        assert len(agent.served().outbound) == 1 + len(many)
+
+
+async def test_a_new_failover_waits_for_no_import_while_a_local_instance_is_healthy(autojump_clock, backend):
+    await register_api(backend)
+    await backend.apply(RemoteClusterSet(cluster(DC2)))
+    async with caller(backend, API) as agent:
+        await settle()
+        await write(backend, "service-resolver", "api", Failover={"*": {"Datacenters": ["dc2"]}})
+        await register_api(backend, 2)
+        await settle()
+        assert places(agent) == [(0, "10.0.0.1"), (0, "10.0.0.2")]
+
+
+async def test_a_remote_upstream_follows_two_redirects_in_quick_succession(autojump_clock, backend):
+    await imports(backend, DC2, row("10.2.0.1"))
+    await imports(backend, DC3, row("10.3.0.1"))
+    await imports(backend, EAST, row("10.9.0.1"))
+    async with caller(backend, FAR) as agent:
+        await settle()
+        await write(backend, "service-resolver", "api", Redirect={"Service": "api", "Peer": "east"})
+        await settle(0.001)
+        await write(backend, "service-resolver", "api", Redirect={"Datacenter": "dc3"})
+        await settle()
+        assert places(agent) == [(0, "10.3.0.1")]
+
+
+async def test_a_route_to_a_peer_never_leads_to_the_local_service(autojump_clock, backend):
+    await register_api(backend)
+    await imports(backend, DC2, row("10.2.0.1"))
+    await imports(backend, EAST, row("10.9.0.1"))
+    await write(backend, "service-defaults", "api", Protocol="http")
+    await write(backend, "service-resolver", "api", Redirect={"Datacenter": "dc2"})
+    await write(backend, "service-splitter", "api", Splits=[{"Weight": 100, "Service": "api@peer=east"}])
+    async with caller(backend, API, Upstream("api@peer=", local_bind_port=2)) as agent:
+        await settle()
+    assert [places(agent, at) for at in range(2)] == [[(0, "10.9.0.1")], []]
+
+
+async def test_entries_that_name_remote_services_are_validated(backend):
+    async def checked(kind, name, **body):
+        await check_chains(backend, (kind, name), ConfigEntry(kind, name, body), datacenter="dc1")
+        await write(backend, kind, name, **body)
+
+    def to(service):
+        return [{"Weight": 100, "Service": service, "ServiceSubset": "v1"}]
+
+    await checked("proxy-defaults", "global", Config={"protocol": "http"})
+    listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "api@peer=east"}]}
+    await checked("ingress-gateway", "edge", Listeners=[listener])
+    await checked("service-resolver", "api", Subsets={"v1": {}})
+    await checked("service-splitter", "shop", Splits=to("api@dc2"))
+    with pytest.raises(Refused, match='does not have a subset named "v1"'):
+        await checked("service-resolver", "api", Subsets={"v2": {}})
+    with pytest.raises(Refused, match="a peer's service has no subsets"):
+        await checked("service-splitter", "shop", Splits=to("api@peer=east"))
 
 
 async def test_older_servers_delay_nothing_and_their_upgrade_is_noticed(autojump_clock, backend, monkeypatch):
