@@ -264,6 +264,8 @@ def _entries_applied(store: Store, rights: Rights, command: EntriesApply) -> Non
 
 def _require_entry(store: Store, rights: Rights, kind: str, name: str, entry: ConfigEntry | None) -> None:
     entries.require_write(rights, kind, name, entry)
+    if entry is None and (replica := store.replicas.rows.get((kind, fold(name)))):
+        entry = replica.entry  # deleting an override puts the primary's entry into effect
     entries.require_intentions_kept(store.config, rights, kind, name, entry)
 
 

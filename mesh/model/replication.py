@@ -3,12 +3,11 @@
 import hashlib
 import zlib
 from collections.abc import Iterable
-from functools import cached_property
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
-from mesh.model.acl import Mode
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.equality import canonical
 from mesh.model.intention import Intention, IntentionAction
@@ -33,17 +32,20 @@ def is_replicable(entry: ConfigEntry) -> bool:
     return not is_local and not private_key_of(entry)
 
 
-class Replica(msgspec.Struct, frozen=True, dict=True):
-    """The primary's version of one entry. For service-intentions, `intentions` and their `order` replace the body."""
+class Replica(msgspec.Struct, frozen=True):
+    """The primary's version of one entry. For service-intentions, `intentions` and their `order` replace the body.
+
+    Only the primary computes `digest`. Another version of Mesh may encode the same entry differently.
+    """
 
     entry: ConfigEntry
     intentions: tuple[Intention, ...] = ()
     order: tuple[str, ...] = ()
+    digest: bytes = b""
 
-    @cached_property
-    def digest(self) -> bytes:
-        """A hash of the contents, by which two datacenters compare their entries."""
-        return hashlib.blake2b(canonical(self), digest_size=DIGEST_BYTES).digest()
+    def with_digest(self) -> "Replica":
+        """Return the replica with a hash of its contents, by which two datacenters compare their entries."""
+        return replace(self, digest=hashlib.blake2b(canonical(self), digest_size=DIGEST_BYTES).digest())
 
 
 _REPLICAS: Final[Codec[tuple[Replica, ...]]] = Codec(tuple[Replica, ...])
@@ -92,16 +94,18 @@ class Batch(msgspec.Struct, frozen=True):
 
     `deleted` has the keys of deleted entries. After a comparison, `dropped` has their digests instead. A batch without
     a `cursor` is incomplete, and a comparison yields the rest. `formats` is the format level that its entries need.
+    `oversized` has the keys of entries that are too large to send.
     """
 
     primary: Primary
-    acl_mode: Mode
+    requires_tokens: bool
     intention_default: IntentionAction
     cursor: Cursor | None = None
     packed: bytes = b""
     deleted: tuple[tuple[str, str], ...] = ()
     dropped: tuple[bytes, ...] = ()
     formats: int = 0
+    oversized: tuple[tuple[str, str], ...] = ()
 
 
 class Override(msgspec.Struct, frozen=True):

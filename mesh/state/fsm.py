@@ -127,6 +127,7 @@ class Fsm:
             store.formats = self.store.formats  # keep the cluster's current format level
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
+            store.keep_replicas(self.store.replicas, index)
         except (Refused, ProtocolError) as error:
             rejected = Rejected(index, str(error))
             return lambda: self._answer(index, data, rejected)
@@ -140,8 +141,6 @@ class Fsm:
             store.acl = self.store.acl.after_restore(store.acl)
             if self.store.intention_default == "deny":  # a backup from before the deny must not lift it
                 store.intention_default = "deny"
-            if not store.replicas.state.set_index:  # nor may it stop replication
-                store.replicas.state = self.store.replicas.state
             self.store.replace(store)
             self.store.restored_index = index
             self._changed.add(EVERYTHING)

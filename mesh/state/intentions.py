@@ -194,8 +194,8 @@ class IntentionTable:
             changes = True
         for rule in rules:
             old = self.rows.get(pair_key(rule))
-            if old is not None:
-                rule = replace(rule, intention_id=old.intention_id, meta=old.meta)
+            if old is not None:  # the primary's metadata could put a local deny in audit mode
+                rule = replace(rule, intention_id=old.intention_id, meta={} if old.is_replicated else old.meta)
             changes |= self._put(replace(rule, created_at_s=at_s, updated_at_s=at_s), entry.meta, index, changed)
         if changes:
             self._touch_entry(name, index, changed, meta=entry.meta)
@@ -213,9 +213,15 @@ class IntentionTable:
         theirs, meta, order = (replica.intentions, replica.entry.meta, replica.order) if replica else ((), {}, ())
         token = theirs[0].asked_token if theirs else None
         wanted = {fold(rule.source): replace(rule, is_replicated=True) for rule in theirs}
-        wanted |= {
-            fold(rule.source): rule.asking(token) for rule in self.of_destination(name) if not rule.is_replicated
-        }
+        source_of_id = {rule.intention_id: source for source, rule in wanted.items() if rule.intention_id}
+        for rule in self.of_destination(name):
+            source = fold(rule.source)
+            if rule.is_replicated:
+                continue
+            if source_of_id.get(rule.intention_id, source) != source:  # the primary gave this ID a new source
+                self.rows[name, source] = replace(rule, intention_id="", modify_index=index)
+                self._touch(name, source, index, changed)
+            wanted[source] = self.rows[name, source].asking(token)
         changes = old is None or (old.meta, old.order, old.is_replicated) != (meta, order, replica is not None)
         for source in sorted(self._sources_of.get(name, {}).keys() - wanted.keys()):
             self._remove(name, source, index, changed)

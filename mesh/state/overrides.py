@@ -12,7 +12,8 @@ from mesh.state.intentions import IntentionTable, PairKey, pair_key
 from mesh.state.store import Store
 from mesh.state.validation import PROXY_KINDS
 
-_POLICIES: Final = ("AuthorizationPolicy/", "PeerAuthentication/", "RequestAuthentication/")
+_PEER_AUTHENTICATION: Final = "PeerAuthentication/"
+_POLICIES: Final = ("AuthorizationPolicy/", _PEER_AUTHENTICATION, "RequestAuthentication/")
 
 KeyT = TypeVar("KeyT")
 RowT = TypeVar("RowT")
@@ -79,15 +80,54 @@ def hidden_restrictions(store: Store) -> tuple[HiddenRestriction, ...]:
         if theirs.kind == RESOURCE and theirs.name.startswith(_POLICIES) and not _is_same_entry(theirs, ours):
             text = f"a different local {theirs.name.replace('/', ' ', 1)} replaces the primary's"
             found.append(HiddenRestriction(theirs.kind, theirs.name, text))
-        elif theirs.kind in PROXY_KINDS and (setting := _relaxation(ours)) and setting != _relaxation(theirs):
-            text = f"the local {theirs.kind} {theirs.name} sets {setting}, and the primary's does not"
+        elif theirs.kind == "jwt-provider" and not _is_same_entry(theirs, ours):
+            text = f"a different local jwt-provider {theirs.name} replaces the primary's"
             found.append(HiddenRestriction(theirs.kind, theirs.name, text))
-    return tuple(found)
+    return (*found, *_relaxed_defaults(store), *_added_policies(store))
 
 
-def _relaxation(entry: ConfigEntry) -> str:
+def _relaxed_defaults(store: Store) -> Iterator[HiddenRestriction]:
+    """Yield the local defaults that let callers bypass intentions, if the primary has such an entry or intentions."""
+    replicas = store.replicas.rows
+    restricted = {name for (_, name), row in replicas.items() if any(map(_restricts, row.intentions))}
+    for key in sorted(key for key, row in store.config.rows.items() if key[0] in PROXY_KINDS and not row.is_replicated):
+        ours, theirs = store.config.rows[key], replicas[key].entry if key in replicas else None
+        is_restricted = (
+            bool(restricted) if ours.kind == "proxy-defaults" else not restricted.isdisjoint((key[1], WILDCARD))
+        )
+        added = _relaxations(ours) - (_relaxations(theirs) if theirs else set())
+        if added and (theirs or is_restricted):
+            text = f"the local {ours.kind} {ours.name} sets {' and '.join(sorted(added))}, and the primary does not"
+            yield HiddenRestriction(ours.kind, ours.name, text)
+
+
+def _relaxations(entry: ConfigEntry) -> set[str]:
     settings = {"audit mode": is_audit(entry.meta), "permissive mTLS": entry.body.get("MutualTLSMode") == "permissive"}
-    return " and ".join(name for name, is_set in settings.items() if is_set)
+    return {name for name, is_set in settings.items() if is_set}
+
+
+def _added_policies(store: Store) -> Iterator[HiddenRestriction]:
+    """Yield the PeerAuthentications that only this datacenter has, if they accept plaintext and the primary has any."""
+    theirs = {key for key, row in store.replicas.rows.items() if row.entry.name.startswith(_PEER_AUTHENTICATION)}
+    for ours in store.config.of_kind(RESOURCE) if theirs else ():
+        if (
+            ours.name.startswith(_PEER_AUTHENTICATION)
+            and ours.key not in theirs
+            and _accepts_plaintext(ours.body.get("spec"))
+        ):
+            named = ours.name.replace("/", " ", 1)
+            text = f"the local {named} accepts plaintext, and may take precedence over the primary's"
+            yield HiddenRestriction(RESOURCE, ours.name, text)
+
+
+def _accepts_plaintext(spec: object) -> bool:
+    if not isinstance(spec, dict):
+        return False
+    return spec.get("mode") in ("PERMISSIVE", "DISABLE") or any(map(_accepts_plaintext, spec.values()))
+
+
+def _restricts(rule: Intention) -> bool:
+    return not rule.audit and (rule.action != "allow" or bool(rule.permissions))
 
 
 def _hidden_denies(store: Store) -> Iterator[HiddenRestriction]:
@@ -102,7 +142,7 @@ def _hidden_denies(store: Store) -> Iterator[HiddenRestriction]:
     calls |= {(destination, other) for destination, source in calls for other in sources.get(source, ())}
     for call in sorted(calls):
         theirs, ours = _deciding(primary, call), _deciding(local, call)
-        if theirs is None or theirs.audit or (theirs.action == "allow" and not theirs.permissions):
+        if theirs is None or not _restricts(theirs):
             continue
         if pair_key(theirs) == (WILDCARD, WILDCARD) != call:
             continue  # it serves as a default policy, to which every allow is an exception

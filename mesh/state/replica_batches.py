@@ -12,14 +12,16 @@ from msgspec.structs import replace
 from mesh.errors import Refused
 from mesh.model.command import ConfigEntrySet, EntriesReplicate, IntentionUpsert
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.equality import canonical
 from mesh.model.formats import level_of
 from mesh.model.ownership import OWNER_KEY
 from mesh.model.replication import Batch, Cursor, Replica, is_replicable, packed_replicas
 from mesh.state.config import EntryKey
 from mesh.state.store import Store
-from mesh.wire import encode
+from mesh.wire import WIRE_BYTES_MAX
 
 BATCH_BYTES_MAX: Final = 2 * 1024 * 1024  # before compression; half of the limit of a log entry
+REPLICA_BYTES_MAX: Final = 2 * 1024 * 1024  # compressed; single intentions can add up to more than this
 BATCH_DELETIONS_MAX: Final = 2048  # at most 1 MiB of names
 
 
@@ -59,19 +61,31 @@ def filled(
 
     For a comparison, `rows` has all entries, and `held` the digests of the secondary's replicas.
     """
-    replicas = [_as_sent(row) for row in rows.values() if row is not None]
+    replicas = [_as_sent(row).with_digest() for row in rows.values() if row is not None]
     page: list[Replica] = []
-    size = 0
+    oversized: list[EntryKey] = []
+    page_size = 0
     for replica in replicas:
-        if held is None or replica.digest not in held:
-            size += len(encode(replica))
-            if page and size > bytes_max:
-                return replace(empty, packed=packed_replicas(page), formats=_level(page))
-            page.append(replica)
-    batch = replace(empty, cursor=cursor, packed=packed_replicas(page), formats=_level(page))
+        if held is not None and replica.digest in held:
+            continue
+        size = len(canonical(replica))
+        if size > REPLICA_BYTES_MAX and not _fits_compressed(replica, size):
+            oversized.append(replica.entry.key)
+            continue
+        page_size += size
+        if page and page_size > bytes_max:
+            return replace(empty, packed=packed_replicas(page), formats=_level(page))
+        page.append(replica)
+    batch = replace(
+        empty, cursor=cursor, packed=packed_replicas(page), formats=_level(page), oversized=tuple(oversized)
+    )
     if held is None:
         return replace(batch, deleted=tuple(key for key, row in rows.items() if row is None))
     return replace(batch, dropped=tuple(sorted(held.difference(one.digest for one in replicas))))
+
+
+def _fits_compressed(replica: Replica, size: int) -> bool:
+    return size <= WIRE_BYTES_MAX // 2 and len(packed_replicas([replica])) <= REPLICA_BYTES_MAX
 
 
 def _as_sent(row: Replica) -> Replica:
@@ -88,13 +102,18 @@ def _level(replicas: Sequence[Replica]) -> int:
     return max((*entries, *rules), default=0)
 
 
+def requires_tokens(store: Store) -> bool:
+    """Return whether this datacenter denies a write that no ACL rule allows."""
+    return (store.acl.mode.mode, store.acl.mode.default) == ("deny", "deny")
+
+
 def require_acceptable(store: Store, batch: Batch) -> None:
     """Raise Refused if a secondary must not apply the batches of this primary."""
     name = batch.primary.datacenter
-    if batch.acl_mode == "off" and store.acl.mode.mode == "deny":
+    if requires_tokens(store) and not batch.requires_tokens:
         raise Refused(
-            f"this datacenter enforces ACLs and {name} does not use them, so anyone could change intentions there: "
-            f"run `mesh secure` in {name}"
+            f"this datacenter enforces ACLs and {name} does not, so anyone could change intentions there: "
+            f"set the ACL mode and the default ACL policy of {name} to deny"
         )
     if batch.formats > store.formats:
         raise Refused(f"{name} has entries that need a newer version of Mesh: upgrade all servers of this datacenter")
@@ -110,12 +129,22 @@ def require_same_cluster(store: Store, batch: Batch) -> None:
         )
 
 
+def require_nothing_omitted(batch: Batch) -> None:
+    """Raise Refused if the primary could not send an entry. Call this after the rest of the batch is committed."""
+    if batch.oversized:
+        kind, name = batch.oversized[0]
+        raise Refused(
+            f"{kind} {name} is larger than {REPLICA_BYTES_MAX // 1024**2} MiB when compressed, so its changes are not "
+            f"replicated: make it smaller in {batch.primary.datacenter}"
+        )
+
+
 def commands_of(store: Store, batch: Batch, bootstrapped: Iterable[EntryKey] = ()) -> list[EntriesReplicate]:
     """Return the commands that apply a batch in a secondary. There are none if the batch changes nothing."""
     table, state = store.replicas, store.replicas.state
     deleted = [key for key in batch.deleted if key in table.rows]
     if dropped := frozenset(batch.dropped):
-        deleted += (key for key, row in table.rows.items() if row.digest in dropped)
+        deleted += (key for key, row in table.rows.items() if row.digest in dropped and key not in batch.oversized)
     is_complete = batch.cursor is not None
     is_unfinished = table.pending or state.mode != "on" or state.primary != batch.primary
     if not (batch.packed or deleted or (is_complete and is_unfinished)):

@@ -259,6 +259,18 @@ class Store:
         self.restoration = other.restoration
         self.formats = other.formats
 
+    def keep_replicas(self, current: ReplicaTable, index: int) -> None:
+        """Carry replication over into this restored backup, which must not lift the primary's later denies."""
+        if current.state.mode == "on" and (current.rows or current.state.primary.cluster_id):
+            keys = (self.replicas.rows.keys() | self.replicas.pending | current.rows.keys()) - current.pending
+            changed: set[WatchKey] = set()
+            self.replicas = current
+            current.merge(keys, self.config, self.intentions, index, changed)
+            if self.catalog.virtual_ips.network:
+                self._settle_virtual_ips(index, changed)
+        elif not self.replicas.state.is_enabled and current.state.set_index:
+            self.replicas.state = current.state
+
     def _begin_formats(self, level: int, changed: set[WatchKey]) -> None:
         if level > LEVEL:
             # This version would drop unknown data and diverge from the other servers, so it must stop.

@@ -10,11 +10,11 @@ from agent.rpc.replication_calls import EntryBatchCall
 from agent.state.watches import Watches
 from mesh.errors import NoLeader, Refused
 from mesh.model.replication import Batch, Cursor, Primary
-from mesh.state.replica_batches import all_keys, changed_keys, filled, stored_rows
+from mesh.state.replica_batches import all_keys, changed_keys, filled, requires_tokens, stored_rows
 from mesh.state.replicas import ENTRY_WATCH_KEYS
 from mesh.state.store import Store
 
-INLINE_ROWS_MAX: Final = 32  # more are encoded in a thread
+INLINE_ROWS_MAX: Final = 64  # entries, intentions and digests; more are encoded in a thread
 _THREADS: Final = trio.CapacityLimiter(1)  # several would leave the event loop too little CPU time
 
 
@@ -56,15 +56,17 @@ class EntryFeed:
         store, cursor = self._store, self._cursor()
         if not store.cluster_id:
             raise NoLeader(f"datacenter {self._datacenter} is still initializing; try again")
-        empty = Batch(Primary(self._datacenter, store.cluster_id), store.acl.mode.mode, store.intention_default)
+        empty = Batch(Primary(self._datacenter, store.cluster_id), requires_tokens(store), store.intention_default)
         if call.cursor is None:
             keys, held = all_keys(store), frozenset(call.digests)
         elif call.cursor.epoch == cursor.epoch and (changed := changed_keys(store, call.cursor.index)) is not None:
             keys, held = changed, None
         else:
             return empty
-        fill = partial(filled, empty, cursor, stored_rows(store, keys), held)
-        if len(keys) + len(call.digests) <= INLINE_ROWS_MAX:
+        rows = stored_rows(store, keys)
+        fill = partial(filled, empty, cursor, rows, held)
+        intentions = sum(len(row.intentions) for row in rows.values() if row is not None)
+        if len(keys) + intentions + len(call.digests) <= INLINE_ROWS_MAX:
             return fill()
         return await trio.to_thread.run_sync(fill, abandon_on_cancel=True, limiter=_THREADS)
 

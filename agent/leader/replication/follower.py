@@ -17,7 +17,7 @@ from mesh.model.command import Command, CommandResult, Rejected, ReplicationSet
 from mesh.model.intention import IntentionAction
 from mesh.model.replication import Batch, Cursor
 from mesh.state.config import EntryKey
-from mesh.state.replica_batches import commands_of, require_acceptable, require_same_cluster
+from mesh.state.replica_batches import commands_of, require_acceptable, require_nothing_omitted, require_same_cluster
 from mesh.state.store import Store
 from mesh.state.watch import REPLICATION
 
@@ -135,6 +135,7 @@ class EntryFollower:
         self._cursor = None  # if a commit fails, only a comparison can tell what is stored
         for command in commands_of(self._store, batch, self._bootstrapped):
             await self.commit(command)
+        require_nothing_omitted(batch)
         self._cursor, self.primary_intention_default = batch.cursor, batch.intention_default
         self.index = batch.cursor.index if batch.cursor else self.index
         return batch.cursor is not None
@@ -143,10 +144,8 @@ class EntryFollower:
         """Return the primary's changes after `cursor`, or without one its differences from the replicas in `store`."""
         call, timeout_s = EntryBatchCall(cursor), EntryBatchCall.wait_s + RESPONSE_S
         if cursor is None:
+            call = EntryBatchCall(digests=tuple(one.digest for one in store.replicas.rows.values()))
             timeout_s = COMPARISON_S
-            if rows := tuple(store.replicas.rows.values()):
-                held = await trio.to_thread.run_sync(lambda: tuple(one.digest for one in rows), abandon_on_cancel=True)
-                call = EntryBatchCall(digests=held)
         try:
             with trio.fail_after(timeout_s):
                 batch = await self._ask(call)

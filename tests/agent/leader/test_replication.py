@@ -17,9 +17,10 @@ from agent.rpc.replication_calls import ReplicationCall
 from agent.state.watches import Watches
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.errors import Refused
-from mesh.model.acl import Rule
+from mesh.model.acl import AclMode, Rule
 from mesh.model.command import (
     COMMAND_CODEC,
+    AclModeSet,
     FormatsBegin,
     IntentionDelete,
     IntentionUpsert,
@@ -28,7 +29,7 @@ from mesh.model.command import (
 )
 from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
-from mesh.state import change_log, snapshot
+from mesh.state import change_log, replica_batches, snapshot
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from mesh.state.watch import WatchRegistry
@@ -236,6 +237,34 @@ async def test_a_secondary_becomes_the_primary_with_the_entries_that_it_has(auto
         secondary.write(IntentionDelete("first", "db"))
         await trio.sleep(1)
         assert third.actions() == {}
+
+
+@pytest.mark.parametrize("mode", [AclMode(), AclMode("warn", "deny"), AclMode("deny", "allow")])
+async def test_a_primary_that_anyone_may_write_to_cannot_open_a_secondary_with_acls(mode, autojump_clock):
+    async with datacenters() as (primary, secondary, _):
+        secondary.write(AclModeSet(AclMode("deny", "deny")))
+        primary.write(AclModeSet(mode))
+        primary.write(deny("first", "allow"))
+        await trio.sleep(5)
+        assert secondary.actions() == {"first": "deny"}
+        assert "anyone could change intentions" in secondary.follower.problem
+        primary.write(AclModeSet(AclMode("deny", "deny")))
+        await trio.sleep(5)
+        assert (secondary.actions(), secondary.follower.problem) == ({"first": "allow"}, "")
+
+
+async def test_an_oversized_entry_keeps_its_version_and_does_not_stop_the_others(monkeypatch, autojump_clock):
+    monkeypatch.setattr(replica_batches, "REPLICA_BYTES_MAX", 2000)
+    async with datacenters() as (primary, secondary, _):
+        primary.write(IntentionUpsert(Intention("large", "db", meta={"a": random.Random(1).randbytes(4000).hex()})))
+        await trio.sleep(5)
+        primary.write(IntentionUpsert(Intention("web", "files", "deny")))
+        await trio.sleep(5)
+        assert secondary.actions() == {"first": "deny", "web": "deny"}
+        assert "service-intentions db is larger than" in secondary.follower.problem
+        primary.write(deny("large"))
+        await trio.sleep(5)
+        assert (secondary.actions(), secondary.follower.problem) == (primary.actions(), "")
 
 
 async def test_a_primary_of_an_earlier_release_is_reported_until_it_is_upgraded(autojump_clock):

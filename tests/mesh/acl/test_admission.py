@@ -21,9 +21,11 @@ from mesh.model.check import Check
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.coordinate import NodeCoordinate
 from mesh.model.intention import Intention
+from mesh.model.peering import Peering
 from mesh.model.prepared_query import PreparedQuery, ServiceQuery, Template
 from mesh.model.query import ReadTransaction
 from mesh.model.remotes import Origin, RemoteCluster
+from mesh.model.replication import Primary
 from mesh.model.session import Session
 from mesh.model.transaction import CheckOperation, KvOperation, NodeOperation, ServiceOperation, SessionOperation
 from mesh.state.fsm import Fsm
@@ -102,6 +104,10 @@ WRITES = [
     c.RemoteClusterSet(RemoteCluster(Origin("dc2"))),
     c.RemoteClusterDelete(Origin("dc2")),
     c.ImportsApply(Origin("dc2"), ()),
+    c.PeeringSet(Peering("east", "id", "PENDING"), 0),
+    c.PeeringDelete("east", 0),
+    c.ReplicationSet("on"),
+    c.EntriesReplicate(0, Primary()),
     c.AgentKeySet(AgentKey("n1", "pin", 0.0), 0.0),
     c.AclSet(TOKEN),
     c.AclDelete("token", ()),

@@ -6,8 +6,9 @@ import zlib
 import pytest
 from msgspec.structs import replace
 
+from mesh.acl.commands import require_write
 from mesh.effective.compiler import ConfigCompiler
-from mesh.errors import Refused
+from mesh.errors import PermissionDenied, Refused
 from mesh.model.acl import AclMode
 from mesh.model.command import (
     AclModeSet,
@@ -34,8 +35,9 @@ from mesh.state import overrides, snapshot
 from mesh.state import replica_batches as batches
 from mesh.traffic.graph import by_name
 from tests.mesh.state.state_log import Log
+from tests.support.acl_states import rights
 
-EMPTY = Batch(Primary("dc1", "first"), "off", "allow")
+EMPTY = Batch(Primary("dc1", "first"), requires_tokens=False, intention_default="allow")
 
 
 def defaults(name="api", protocol="http", **meta):
@@ -188,6 +190,11 @@ def test_an_intention_for_all_services_of_a_peer_is_replicated():
         (rule("*", "*"), rule("*", "*", "allow"), "primary's * => * (deny)"),
         (resource("AuthorizationPolicy", action="DENY"), resource("AuthorizationPolicy"), "AuthorizationPolicy"),
         (defaults(), defaults(**{"mesh-intentions": "audit"}), "sets audit mode"),
+        (rule("web", "api"), defaults(**{"mesh-intentions": "audit"}), "sets audit mode"),
+        (rule("web", "db"), defaults(**{"mesh-intentions": "audit"}), ""),
+        (ConfigEntry("jwt-provider", "okta"), ConfigEntry("jwt-provider", "okta", {"Issuer": "b"}), "jwt-provider"),
+        (resource("PeerAuthentication"), resource("PeerAuthentication", "b", mtls={"mode": "DISABLE"}), "plaintext"),
+        (resource("PeerAuthentication"), resource("PeerAuthentication", "b", mtls={"mode": "STRICT"}), ""),
         (rule("*", "*"), rule("web", "db", "allow"), ""),
         (rule("web", "db"), rule("web", "db"), ""),
         (rule("web", "db", "allow"), rule("web", "db"), ""),
@@ -273,13 +280,67 @@ def test_stopping_keeps_the_entries_as_local_ones_and_voids_a_batch_in_flight():
     assert (secondary.bodies(), secondary.actions()) == ({}, {})
 
 
-def test_a_backup_from_before_replication_does_not_turn_it_off():
-    backup = Site().backup()
-    primary, secondary = federation(rule("web", "db"))
-    secondary.restore(backup)
-    secondary.cursor = None
+@pytest.mark.parametrize("mode", [None, "off", "on"])
+def test_a_restore_in_a_secondary_brings_back_its_local_entries_and_keeps_the_primarys(mode):
+    primary, earlier = Site(), Site(mode)
+    primary.write(rule("web", "db", "allow"), defaults("gone"))
+    earlier.write(rule("own", "db"))
+    if mode == "on":
+        earlier.pull(primary)
+    primary.write(rule("web", "db"), ConfigEntryDelete("service-defaults", "gone"))
+    secondary = Site("initial")
     secondary.pull(primary)
-    assert secondary.actions() == primary.actions()
+    secondary.write(rule("web", "db", "allow"))
+    secondary.restore(earlier.backup())
+    assert (secondary.actions(), secondary.bodies()) == ({("web", "db"): "deny", ("own", "db"): "deny"}, {})
+    primary.write(defaults())
+    secondary.pull(primary)
+    assert secondary.bodies() == primary.bodies()
+
+
+def test_a_replacement_that_has_not_reached_the_primary_gets_the_replicas_of_its_backup():
+    primary, lost = federation(rule("web", "db"))
+    for backup, actions in ((lost.backup(), primary.actions()), (Site("off").backup(), {})):
+        replacement = Site("initial")
+        replacement.restore(backup)
+        assert (replacement.actions(), replacement.store.replicas.state.is_enabled) == (actions, True)
+
+
+def test_deleting_an_override_needs_the_permission_to_write_the_entry_that_it_uncovers():
+    _, secondary = federation(defaults(**{"mesh-intentions": "audit"}), defaults("db"))
+    secondary.write(defaults(), defaults("db", "tcp"))
+    owner = rights("service:write:api", "service:write:db")
+    require_write(secondary.store, owner, ConfigEntryDelete("service-defaults", "db"))
+    with pytest.raises(PermissionDenied, match="audit mode"):
+        require_write(secondary.store, owner, ConfigEntryDelete("service-defaults", "API"))
+
+
+def test_a_local_intentions_entry_does_not_inherit_the_primarys_audit_mode():
+    _, secondary = federation(rule("web", "db", meta={"mesh-intentions": "audit"}))
+    secondary.write(sources("db", web="deny"))
+    assert not secondary.store.intentions.get("web", "db").audit
+
+
+def test_an_id_stays_unique_when_the_primary_changes_the_source_of_an_overridden_intention():
+    primary, secondary = federation(rule("web", "db", "allow", intention_id="id-1"))
+    secondary.write(rule("web", "db"))
+    primary.write(rule("cron", "db", "allow", intention_id="id-1"))
+    secondary.pull(primary)
+    assert {one.source: one.intention_id for one in secondary.store.intentions.all()} == {"web": "", "cron": "id-1"}
+
+
+def test_a_comparison_ends_although_the_datacenters_encode_entries_differently(monkeypatch):
+    primary, secondary = federation(defaults(), rule("web", "db"))
+    batch_for = primary.batch_for
+
+    def upgraded(*arguments):
+        with monkeypatch.context() as patch:
+            patch.setattr("mesh.model.replication.canonical", lambda one: repr(one).encode())
+            return batch_for(*arguments)
+
+    primary.batch_for, secondary.cursor = upgraded, None
+    assert [secondary.pull(primary, bytes_max=1).cursor is not None for _ in range(2)] == [False, True]
+    assert (secondary.bodies(), secondary.actions()) == (primary.bodies(), primary.actions())
 
 
 @pytest.mark.parametrize(
@@ -306,7 +367,7 @@ def test_a_secondary_rejects_a_primary_that_is_open_newer_or_replaced():
     with pytest.raises(Refused, match="newer version"):
         batches.require_acceptable(secondary.store, replace(EMPTY, formats=LEVEL + 1))
     secondary.write(AclModeSet(AclMode("deny", "deny")))
-    with pytest.raises(Refused, match="dc1 does not use them"):
+    with pytest.raises(Refused, match="dc1 does not,"):
         batches.require_acceptable(secondary.store, EMPTY)
     with pytest.raises(Refused, match="now a different cluster"):
         batches.require_same_cluster(secondary.store, replace(EMPTY, primary=Primary("dc1", "second")))
