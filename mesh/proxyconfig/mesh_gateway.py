@@ -42,6 +42,7 @@ from mesh.proxyconfig.endpoints import endpoint_of, ip_address, matching_instanc
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.gateway_settings import networks_in
+from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.remote_endpoints import dialable
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name
@@ -159,7 +160,9 @@ class MeshGatewayRenderer:
             self._nodes, self._node_addresses = facts.nodes, addresses
         if self._local_addresses is None:
             self._local_addresses = tuple(self._address_counts)
-        return SniRouting(self._local_addresses, _LOOPBACK_NETWORKS)
+        # A process that connects to an address of its own host has that address as its source, not the node's.
+        own = _ip_addresses((public_address(facts.proxy, proxy) or "",))
+        return SniRouting(self._local_addresses, (*_LOOPBACK_NETWORKS, *own))
 
 
 def _ip_addresses(addresses: Iterable[str]) -> frozenset[str]:

@@ -155,3 +155,12 @@ def test_a_change_of_one_instance_sends_only_its_service() -> None:
     assert len(encode(change)) * 30 < len(encode(after))
     assert merged(before, change) == after
     assert gateway.reaches(f"s7.{ZONE}") == [f"10.1.7.{one}" for one in range(1, 5)]
+
+
+def test_a_client_on_the_gateways_host_is_local_although_its_source_is_not_the_nodes_address():
+    name = "api.default.dc2.internal.two.consul"
+    gateway, behind_balancer = Gateway(), Gateway(bind_address="10.0.0.8")
+    for one in (gateway, behind_balancer):
+        one.render(DC2)
+    assert gateway.reaches(name, GATEWAY.address) == behind_balancer.reaches(name, "10.0.0.8") == ["192.0.2.2"]
+    assert behind_balancer.reaches(name, GATEWAY.address) is None
