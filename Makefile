@@ -17,7 +17,7 @@ BIN    := $(VENV)/bin
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways diagnosis docs format clean
+.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways datacenters datacenters-long diagnosis docs format clean
 
 help:            ## Show the targets
 	@grep -hE '^[a-z]+: .*## |^[a-z]+:  *## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | sort | awk -F'\t' '{printf "  make %-10s %s\n", $$1, $$2}'
@@ -197,6 +197,12 @@ examples: bytecode  ## Run the examples of the README and the manual (needs root
 
 gateways: bytecode $(H2SPEC)/h2spec  ## Try gateways with real agents, clients and an ACME server (needs root and pebble)
 	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/gateways/*_trials.py $(ARGS)
+
+datacenters: bytecode  ## Try federation, peering and failover with real agents behind firewalls (needs root)
+	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/datacenters/*_trials.py $(ARGS)
+
+datacenters-long: bytecode
+	$(BIN)/python -m pytest -rsP tests/datacenters/long/*_trials.py $(ARGS)
 
 # In a network namespace of its own, because the tests add firewall rules. They mostly wait, so many run concurrently.
 diagnosis: bytecode  ## Break real clusters, and check that `mesh check` names each cause (needs root)
