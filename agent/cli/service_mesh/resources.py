@@ -357,7 +357,8 @@ def explain(
     is_reachable = any(one["Instances"] for one in found["Destinations"])
     unknown = [] if found["Listeners"] else [found.get("Caller", caller)]
     is_remote = bool(found.get("RemotePaths")) and is_local(caller)  # the hops have described the service
-    tell_unknown(api, filter(is_local, unknown if is_reachable or is_remote else [*unknown, service]))
+    names = unknown if is_reachable or is_remote else [*unknown, service]
+    tell_unknown(api, [name for name in names if is_local(name)])
 
 
 def _selected(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:
