@@ -40,6 +40,7 @@ class Names:
         self._used: dict[str, set[str]] = {}  # the addresses that `address_of` has had since each name last moved
         self.requested = RequestedNames()
         self._wanted: tuple[str, ...] = ()
+        self._ip_addresses: set[str] = set()  # parsed once, not for each connection and each configuration
         self._known: dict[str, str] = {"localhost": "127.0.0.1"}
         self._seen: dict[str, dict[str, None]] = {}  # all addresses of each name, the latest last
         self._failed: set[str] = set()
@@ -47,7 +48,8 @@ class Names:
 
     def want(self, addresses: set[str]) -> None:
         """Replace the set of names to resolve. IP addresses are skipped."""
-        names = sorted(address for address in addresses if not is_ip(address) and address != "localhost")
+        self._ip_addresses = {address for address in addresses if address in self._ip_addresses or is_ip(address)}
+        names = sorted(addresses - self._ip_addresses - {"localhost"})
         self._wanted = tuple(names[:NAMES_MAX])
         self._known = {name: ip for name, ip in self._known.items() if name in names or name == "localhost"}
         self._seen = {name: seen for name, seen in self._seen.items() if name in names}
@@ -66,7 +68,7 @@ class Names:
         """Return the IP address to connect to. Raises OSError if the name is unresolved."""
         if address in self._known:
             return self._known[address]
-        if is_ip(address):
+        if address in self._ip_addresses or is_ip(address):
             return address
         raise OSError(f"the host name {address} has not been resolved to an IP address")
 
