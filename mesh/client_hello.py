@@ -58,6 +58,11 @@ class ClientHelloParser:
             raise InvalidClientHello(f"the ClientHello is not complete after {WIRE_BYTES_MAX} bytes")
         return None
 
+    @property
+    def random(self) -> bytes:
+        """The random value of a complete ClientHello, which is unique to its connection."""
+        return bytes(self._message[_MESSAGE_HEADER_BYTES + 2 : _MESSAGE_HEADER_BYTES + _VERSION_AND_RANDOM_BYTES])
+
     def _take_record(self) -> bool:
         """Append the next record's content to the message. Return False if that record is not complete."""
         unparsed = self._unparsed

@@ -1,9 +1,37 @@
 """The routing table of a mesh gateway: the target, and perhaps its one endpoint, for each server name (SNI)."""
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from mesh.model.networks import Networks
 from mesh.proxy.sidecar_config import EndpointConfig, SniRouting, TargetConfig
+
+PASSES_MAX: Final = 4  # open relays with one ClientHello; more than one, because a probe may resend a recorded one
+
+
+class LoopGuard:
+    """A detector of connections that come back to the gateway, by the random values of their ClientHellos.
+
+    A peer or a registration can name a gateway by an address that the gateway does not know as its own. One connection
+    would then circle until it has used up the listener's limit.
+    """
+
+    def __init__(self) -> None:
+        self._passes: dict[bytes, int] = {}
+
+    def is_looping(self, random: bytes) -> bool:
+        """Return whether too many open relays began with this ClientHello."""
+        return self._passes.get(random, 0) >= PASSES_MAX
+
+    def opened(self, random: bytes) -> None:
+        """Count a new relay."""
+        self._passes[random] = self._passes.get(random, 0) + 1
+
+    def closed(self, random: bytes) -> None:
+        """Stop counting a relay."""
+        passes = self._passes.pop(random) - 1
+        if passes:
+            self._passes[random] = passes
 
 
 class SniRoute:

@@ -25,9 +25,10 @@ from mesh.proxy.client_connections import ClientConnections
 from mesh.proxy.client_requests import ClientRequests
 from mesh.proxy.host_counts import Row
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
+from mesh.proxy.sni_index import SniIndex
 from mesh.traffic.edge import EdgePolicy
 
-_REASONS: Final = ("client_limit", "proxy_protocol", "no_chain", "not_local", "not_tls", "no_certificate")
+_REASONS: Final = ("client_limit", "proxy_protocol", "no_chain", "not_local", "loop", "not_tls", "no_certificate")
 _FATAL_ALERT: Final = b"\x15\x03\x03\x00\x02\x02"  # a record that the alert's number completes (RFC 8446 section 6)
 _HANDSHAKE_FAILURE: Final = _FATAL_ALERT + bytes((40,))
 _UNRECOGNIZED_NAME: Final = _FATAL_ALERT + bytes((112,))
@@ -121,18 +122,18 @@ class ChainSelector:
             )  # fmt: skip
             self._sniffers[sniffer] = client
         else:
-            self._pass_on(sock, client, "", is_tls=False)
+            self._pass_on(sock, client, "", b"", is_tls=False)
 
     def _sniffed(self, sniffer: Sniffer, sock: socket.socket, outcome: Outcome) -> None:
-        hello = sniffer.hello
-        self._pass_on(sock, self._sniffers.pop(sniffer), hello.server_name if hello else "", is_tls=outcome == "tls")
+        hello, client = sniffer.hello, self._sniffers.pop(sniffer)
+        self._pass_on(sock, client, hello.server_name if hello else "", sniffer.random, is_tls=outcome == "tls")
 
     def _sniffer_gone(self, sniffer: Sniffer) -> None:
         client = self._sniffers.pop(sniffer, None)
         if client is not None:
             self._release(client[0])
 
-    def _pass_on(self, sock: socket.socket, client: Client, server_name: str, *, is_tls: bool) -> None:
+    def _pass_on(self, sock: socket.socket, client: Client, server_name: str, random: bytes, *, is_tls: bool) -> None:
         chain = self.index.select(server_name)
         if not is_tls and self.index.needs_tls:
             response = _BAD_REQUEST if self.index.has_http else b""
@@ -144,7 +145,8 @@ class ChainSelector:
             self._reject(sock, client, "no_chain", text, _UNRECOGNIZED_NAME if is_tls and self.index.has_http else b"")
             return
         acceptor = self._acceptors[chain.name]
-        if isinstance(acceptor, TcpAcceptor) and not self._is_relayed(acceptor, sock, client, server_name):
+        if isinstance(acceptor, TcpAcceptor) and acceptor.router.sni_index is not None:
+            self._relay(acceptor, acceptor.router.sni_index, sock, client, server_name, random)
             return
         try:
             context = acceptor.tls.context_for(server_name)
@@ -157,24 +159,27 @@ class ChainSelector:
         if context is not None:
             self._reactor.has_begun(sock.fileno())  # it has already waited for its turn, for the ClientHello
 
-    def _is_relayed(self, acceptor: TcpAcceptor, sock: socket.socket, client: Client, server_name: str) -> bool:
-        """Reject a connection for which a mesh gateway has no route, and return False in that case."""
-        index = acceptor.router.sni_index
-        if index is None:
-            return True
-        route = index.find(server_name)
+    def _relay(
+        self, acceptor: TcpAcceptor, index: SniIndex, sock: socket.socket, client: Client, name: str, random: bytes
+    ) -> None:
+        """Pass a connection to a mesh gateway's chain, or reject it."""
+        route = index.find(name)
         if route is None:
-            text = f"the server name {server_name!r} is unknown, or its service is not exported"
+            text = f"the server name {name!r} is unknown, or its service is not exported"
             self._reject(sock, client, "no_chain", text, b"")
-            return False
-        if not index.allows(route, client[0]):
-            text = f"only clients of this datacenter may connect to {server_name!r}; if it is one, set local_networks"
+        elif not index.allows(route, client[0]):
+            text = f"only clients of this datacenter may connect to {name!r}; if it is one, set local_networks"
             self._reject(sock, client, "not_local", text, b"")
-            return False
-        return True
+        elif acceptor.loops.is_looping(random):
+            text = f"an address of {route.target.name} leads back to this gateway; see `mesh proxy-config endpoints`"
+            self._reject(sock, client, "loop", text, b"")
+        else:
+            acceptor.metrics.connections += 1
+            acceptor.metrics.active += 1
+            acceptor.begin(sock, client, None, name, random)
 
     def _reject(self, sock: socket.socket, client: Client, reason: str, text: str, response: bytes) -> None:
-        level = logging.WARNING if reason in ("no_certificate", "not_local") else logging.INFO
+        level = logging.WARNING if reason in ("no_certificate", "not_local", "loop") else logging.INFO
         self._count_rejected(reason, client[0], text, level)
         with contextlib.suppress(OSError):
             sock.recv(WIRE_BYTES_MAX)  # unread bytes would cause a reset, which can destroy the response

@@ -72,6 +72,7 @@ class TcpAccepted(Accepted):
         "acceptor",
         "decision",
         "flags",
+        "hello_random",
         "imported",
         "named_endpoint",
         "server_name",
@@ -94,6 +95,7 @@ class TcpAccepted(Accepted):
         self._idle_s = NEVER
         self._ends_at = NEVER  # when it reaches its maximum duration
         self.server_name = ""  # the client's SNI, if a route or the target needs it
+        self.hello_random = b""  # at a mesh gateway, for its `LoopGuard`
         self.named_endpoint: Endpoint | None = None  # the only one to try, if the SNI names an instance
         self._is_counted = False
         self.imported = ""  # the label of the remote service that it is counted for

@@ -14,6 +14,7 @@ from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.tls.sniffer import Outcome, Sniffer, any_client_hello
 from mesh.authz import Verdict
+from mesh.proxy.sni_index import LoopGuard
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.policy import PoolPolicy
 
@@ -33,6 +34,7 @@ class TcpAcceptor(BaseAcceptor):
         self.router = router
         self.accepted: set[TcpAccepted] = set()
         self.connection_defaults = PoolPolicy()
+        self.loops = LoopGuard()
         self._sniffers: set[Sniffer] = set()  # connections that TLS routes wait for
 
     # ---- configuration
@@ -84,10 +86,12 @@ class TcpAcceptor(BaseAcceptor):
         else:
             self.begin(sock, client, context, "")
 
-    def begin(self, sock: socket.socket, client: Client, context: ssl.SSLContext | None, server_name: str) -> None:
-        """Start the relay, after the TLS handshake if there is a context."""
+    def begin(
+        self, sock: socket.socket, client: Client, context: ssl.SSLContext | None, server_name: str, random: bytes = b""
+    ) -> None:
+        """Start the relay, after the TLS handshake if there is a context. `loops` counts it if `random` is given."""
         if self.router.is_within_rate_limit():
-            self._relay(sock, client, context, server_name)
+            self._relay(sock, client, context, server_name, random)
         else:
             self._close(sock, client)
 
@@ -108,7 +112,9 @@ class TcpAcceptor(BaseAcceptor):
         self.release(client[0])
         sock.close()
 
-    def _relay(self, sock: socket.socket, client: Client, context: ssl.SSLContext | None, server_name: str) -> None:
+    def _relay(
+        self, sock: socket.socket, client: Client, context: ssl.SSLContext | None, server_name: str, random: bytes = b""
+    ) -> None:
         target = self.router.choose(server_name)
         if target is None:
             text = "a connection to %s with the server name %r was closed: no TCP or TLS route gives it a destination"
@@ -122,6 +128,9 @@ class TcpAcceptor(BaseAcceptor):
         self.accepted.add(accepted)
         if not target.fails_over:  # otherwise its cluster is not known yet
             accepted.count_relay()
+        if random:
+            accepted.hello_random = random
+            self.loops.opened(random)
         if context is not None:
             accepted.attach_tls(context, server_side=True)
             return
@@ -146,6 +155,8 @@ class TcpAcceptor(BaseAcceptor):
     def accepted_gone(self, accepted: TcpAccepted) -> None:
         """Forget, count and log a closed connection."""
         self.accepted.discard(accepted)
+        if accepted.hello_random:
+            self.loops.closed(accepted.hello_random)
         self.release(accepted.peer)
         self.share_count()
         accepted.count_relay()

@@ -60,6 +60,11 @@ class Sniffer:
         timeout_s = SERVER_FIRST_S if server_first else FIRST_BYTE_TIMEOUT_S
         self._timer = reactor.call_at(reactor.now + timeout_s, self._timed_out)
 
+    @property
+    def random(self) -> bytes:
+        """The random value of `hello`."""
+        return self._parser.random
+
     def ready(self, mask: int) -> None:
         """Peek at the received bytes, and decide if they suffice."""
         try:

@@ -5,6 +5,7 @@ import ssl
 import pytest
 
 from mesh.proxy.sidecar_config import EndpointConfig, SniRouting, TargetConfig
+from mesh.proxy.sni_index import PASSES_MAX
 from tests.support.external_servers import ExternalCa, ExternalServer
 from tests.support.gateway_listeners import Edge, status
 from tests.support.loopback import loopback_address
@@ -75,3 +76,13 @@ def test_only_local_clients_are_relayed_to_another_cluster(pair):
         with pytest.raises(CLOSED):
             edge.https("a.api.dc2.test", sock=edge.connect(outside))
         assert edge.rejected("not_local") == 1
+
+
+def test_an_address_that_leads_back_to_the_gateway_costs_only_a_few_connections(pair):
+    edge = Edge(pair)
+    relay(edge, service(EndpointConfig("alias", edge.address, edge.port)))
+
+    with pytest.raises(CLOSED):
+        edge.https("api.test")
+
+    assert (edge.rejected("loop"), edge.count("mesh_gateway_connections_total")) == (1, PASSES_MAX + 1)
