@@ -1,6 +1,6 @@
 """The source of a mesh gateway, which follows every mesh service of its datacenter and the remote clusters."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import cast
 
 import trio
@@ -16,8 +16,9 @@ from agent.sidecars.scopes import sidecar_scopes
 from agent.system.turn import Turn
 from mesh.model.catalog import Service, VirtualIp
 from mesh.model.destinations import is_local
+from mesh.model.mesh_gateways import is_authorized
 from mesh.model.query import Asks, ListNodes, ListVirtualIps
-from mesh.model.remotes import GatewayAddress
+from mesh.model.remotes import GatewayAddress, instance_key
 from mesh.model.scopes import service_scope
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
@@ -28,6 +29,9 @@ from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayFacts, Mesh
 
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
 _NODES = ListNodes()
+_UNAUTHORIZED = (
+    "no calls are sent to this gateway: register it with a token that has mesh:write, after all servers are upgraded"
+)
 
 
 class MeshGatewaySource:
@@ -41,6 +45,7 @@ class MeshGatewaySource:
         self._renderer = MeshGatewayRenderer()
         self._listed: tuple[VirtualIp, ...] = ()
         self._users: dict[str, str] = {}  # by case-folded service name
+        self._loaded: Collection[str] = ()  # the services whose instances have arrived
 
     async def render(
         self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
@@ -58,7 +63,9 @@ class MeshGatewaySource:
             reason = f"the gateway has no certificate: {refusal}" if refusal else ""
             return Waiting(reason, trio.current_time() + REFUSAL_CHECK_S)
         waiting = cluster.waiting()
-        services = {name: cluster.instances(name) for name, user in self._users.items() if user not in waiting}
+        # A service waits again when its namespace changes, and must keep its routes meanwhile.
+        loaded = [name for name, user in self._users.items() if user not in waiting or name in self._loaded]
+        services = self._loaded = {name: cluster.instances(name) for name in loaded}
         if len(services) < len(self._users) and (needs_all or not served):
             return Waiting()  # the gateway must not become healthy while it would reject valid names
         own = SidecarFacts(
@@ -74,7 +81,10 @@ class MeshGatewaySource:
             [GatewayAddress(one.address[0], one.peering_port, one.alive) for one in listening],
             {one.origin.peer: _addresses(one.peering_addresses) for one in remotes if one.origin.peer},
         )
-        warnings: list[str] = []
+        key = fold(host.state.node_name), fold(service.service_id)
+        warnings = [
+            _UNAUTHORIZED for row in own.mesh_gateways if instance_key(row) == key and not is_authorized(row.service)
+        ]
         proxy = self._renderer.render(facts, served.get(service.service_id), warnings)
         return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings))
 

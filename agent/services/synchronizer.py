@@ -27,6 +27,7 @@ from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
 from mesh.model.catalog import Node, NodeServices, Service
 from mesh.model.check import Check
 from mesh.model.command import Command, CommandResult, Deregister, Register, Rejected
+from mesh.model.mesh_gateways import gains_authorization, with_authorization
 from mesh.model.query import GetNodeServices, ListNodeChecks, ReadOptions
 from mesh.names import fold
 
@@ -294,7 +295,7 @@ class Synchronizer:
         services = [service for key, service in found.items() if key not in reserved]
         checks = [check for key in keys if key not in reserved for check in self._state.checks_of(key)]
         commands = plan(
-            services,
+            map(with_authorization, services),
             checks,
             [known.services[key] for key in keys if key in known.services],
             [check for key in keys for check in known.checks.get(key, {}).values()],
@@ -331,6 +332,13 @@ class Synchronizer:
 
     async def _apply(self, known: "_Known", command: Command) -> None:
         service = command.service if isinstance(command, Register) else None
+        if service is not None and gains_authorization(service, known.services.get(fold(service.service_id))):
+            assert isinstance(command, Register)
+            if await self._authorize_gateway(command, service):
+                known.take(command)
+                return
+            service = with_authorization(service, authorized=False)  # the next change or full sync tries again
+            command = replace(command, service=service)
         try:
             result = await self._apply_in_known_format(command, service)
         except (PermissionDenied, TooNew, UnknownToken) as error:
@@ -348,6 +356,19 @@ class Synchronizer:
             # Treat it as written until the next full sync, since an immediate retry would be rejected again.
             _LOG.error("the catalog rejected a registration of this agent: %s", result.reason)
         known.take(command)
+
+    async def _authorize_gateway(self, command: Register, service: Service) -> bool:
+        """Register a mesh gateway as authorized, and return whether that succeeded.
+
+        Only the token that registered the gateway counts, because the agent's own may have more permissions.
+        """
+        try:
+            result = await self._backend.on_behalf(self._state.token_of(service.service_id)).apply(command)
+        except (PermissionDenied, TooNew, UnknownToken) as error:
+            _LOG.debug("mesh gateway %s is not authorized: %s", service.service_id, error)
+            return False
+        self._refused.pop(fold(service.service_id), None)
+        return not isinstance(result, Rejected)
 
     def _note_refusal(self, service: Service, reason: str) -> None:
         """Log a denied registration and schedule a retry, since the permission may be granted later."""

@@ -6,7 +6,11 @@ from mesh.acl.entries import governed_destination
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
-from mesh.model.command import Command, CommandResult, ConfigEntryDelete, ConfigEntrySet, Transaction
+from mesh.model.catalog import MESH_GATEWAY_KIND
+from mesh.model.command import Command, CommandResult, ConfigEntryDelete, ConfigEntrySet, Register, Transaction
+from mesh.model.formats import knows
+from mesh.model.mesh_gateways import with_authorization
+from mesh.model.transaction import Operation, ServiceOperation
 from mesh.state.screening import result_without_log
 from mesh.state.store import Store
 
@@ -21,10 +25,40 @@ def admitted(store: Store, rights: Rights, command: Command) -> Command | Comman
     if isinstance(command, Transaction) and rights is not ALL_RIGHTS:
         operations = with_hidden_keys_optional(rights, command.operations)
         command = command if operations is command.operations else Transaction(operations)
+    command = _with_gateways_authorized(store, rights, command)
     result = result_without_log(store, command)
     if result is not None:
         return result
     return _pinned(store, rights, command) if isinstance(command, ConfigEntrySet | ConfigEntryDelete) else command
+
+
+def _with_gateways_authorized(store: Store, rights: Rights, command: Command) -> Command:
+    """Mark the mesh gateways that a caller with mesh:write registers in the catalog.
+
+    Agents, which always skip the node update, set the mark themselves: their own token did not register the gateway.
+    """
+    if isinstance(command, Register) and not command.skip_node_update:
+        service = command.service
+        if service is not None and service.kind == MESH_GATEWAY_KIND and _may_authorize(store, rights):
+            return replace(command, service=with_authorization(service))
+    operations = command.operations if isinstance(command, Transaction) else ()
+    if any(map(_has_gateway, operations)) and _may_authorize(store, rights):
+        return Transaction(tuple(map(_authorized_operation, operations)))
+    return command
+
+
+def _may_authorize(store: Store, rights: Rights) -> bool:
+    return knows(store.formats, "Proxy.authorized") and rights.allows("mesh", "write")
+
+
+def _has_gateway(operation: Operation) -> bool:
+    return isinstance(operation, ServiceOperation) and operation.service.kind == MESH_GATEWAY_KIND
+
+
+def _authorized_operation(operation: Operation) -> Operation:
+    if isinstance(operation, ServiceOperation):
+        return replace(operation, service=with_authorization(operation.service))
+    return operation
 
 
 def _pinned(store: Store, rights: Rights, command: ConfigEntrySet | ConfigEntryDelete) -> Command:

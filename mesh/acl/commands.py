@@ -58,6 +58,7 @@ from mesh.model.command import (
     VirtualIpsBegin,
 )
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.mesh_gateways import gains_authorization
 from mesh.model.packed_entries import written_by
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.reserved import is_server_service
@@ -162,6 +163,8 @@ def _require_service(store: Store, rights: Rights, node: str, service: Service) 
             rights.require("service", "write", name)
             if is_server_service(name):  # clients find servers by this service, so a wildcard rule is not enough
                 rights.require("operator", "write")
+    if gains_authorization(service, old):
+        rights.require("mesh", "write")
 
 
 def _names_of(service: Service) -> tuple[str, ...]:

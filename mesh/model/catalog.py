@@ -169,6 +169,7 @@ class Proxy(msgspec.Struct, frozen=True, gc=False):
     mesh_gateway_mode: str = ""
     expose: Expose = Expose()
     local_service_ports: tuple[ServicePort, ...] = ()  # the application's named ports; includes `local_service_port`
+    authorized: bool = False  # of a mesh gateway; see mesh/model/mesh_gateways.py
 
     @property
     def network_namespace(self) -> str:

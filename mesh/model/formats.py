@@ -81,6 +81,7 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "Header.peerings",
     "PeeringDelete",
     "PeeringSet",
+    "Proxy.authorized",
 )
 
 LEVEL: Final = len(ADDITIONS)

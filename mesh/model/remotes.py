@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 
 from mesh.model.check import ServiceHealth
+from mesh.model.mesh_gateways import is_authorized
 from mesh.model.wan_addresses import by_wan_addresses
 from mesh.names import fold
 
@@ -85,11 +86,11 @@ def instance_key(row: ServiceHealth) -> InstanceKey:
 def gateway_addresses(rows: Iterable[ServiceHealth], *, wan: bool) -> tuple[GatewayAddress, ...]:
     """Return the addresses of mesh gateways: for other clusters with `wan`, and otherwise for their own cluster.
 
-    An address may be a host name.
+    Gateways that are not authorized are left out. An address may be a host name.
     """
     found = set()
     for row in map(by_wan_addresses, rows) if wan else rows:
         address = row.service.address or row.node.address
-        if address and row.service.port:
+        if address and row.service.port and is_authorized(row.service):
             found.add(GatewayAddress(address, row.service.port, row.status != "critical"))
     return tuple(sorted(found))

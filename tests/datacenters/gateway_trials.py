@@ -9,7 +9,7 @@ import pytest
 
 from mesh.proxyconfig.server_names import service_server_name
 from tests.support.gateway_listeners import browser
-from tests.support.gateways import WAIT_S, Echo, GatewayMesh
+from tests.support.gateways import WAIT_S, Echo, GatewayMesh, gateway_mesh
 from tests.support.loopback import loopback_address
 from tests.support.processes import AgentProcess, wait_until
 
@@ -167,3 +167,40 @@ def test_the_command_registers_the_wan_address_and_rejects_it_for_other_kinds(si
     assert service["TaggedAddresses"]["wan"] == {"Address": wan, "Port": 443}
     assert service["Proxy"]["Config"]["local_networks"] == ["127.0.0.0/8"]
     north.command("gateway", "second", "-stop")
+
+
+def test_under_acls_other_datacenters_use_only_a_gateway_with_mesh_write_also_after_a_restart(tmp_path):
+    root = "8f0f8bd8-4d0b-4f0c-9d0e-6b1c8d6f7a11"
+    acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": root, "default": root}}
+    settings = {**SETTINGS, "default_intention_policy": "allow", "leave_on_terminate": False}
+    with ExitStack() as stack:
+        flags = "-server", "-bootstrap-expect=1", "-datacenter=west"
+        west = stack.enter_context(gateway_mesh(tmp_path, *flags, settings={**settings, "acl": acl}))
+        (tmp_path / "east").mkdir()
+        east = stack.enter_context(gateway_mesh(tmp_path / "east", "-dev", "-datacenter=east"))
+
+        def start(name: str, also: str = "") -> None:
+            rules = f'service "{name}" {{ policy = "write" }} {also}'
+            policy = json.loads(west.agent.put("/v1/acl/policy", {"Name": name, "Rules": rules}))
+            token = json.loads(west.agent.put("/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+            address = west.addresses[name] = loopback_address()
+            west.command("gateway", name, "-kind", "mesh-gateway", "-address", address, token=token)
+
+        start("rogue")
+        start("wan", 'mesh = "write"')
+        west.wait_output("a token that has mesh:write", "rogue")
+        west.backend("api")
+        east.command("join", "-wan", west.agent.address)
+        register_caller(east)
+        sites = Sites(east, west, west)
+        call(sites, "remote", "api")
+        endpoints = east.command("proxy-config", "endpoints", "-service=web")
+        assert [f"{west.addresses[name]}:{PORT}" in endpoints for name in ("wan", "rogue")] == [True, False]
+
+        west.agent.kill()
+        assert east.request(UPSTREAM_PORTS["remote"], gateway="web").backend == "api"
+        west.agent.start()
+        west.agent.wait_ready()
+        assert west.wait_output("Listening", "wan")["Status"] == "passing"
+        west.backend("api", "api-2")
+        call(sites, "remote", "api-2")

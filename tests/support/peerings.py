@@ -27,7 +27,9 @@ def sidecar(node: str, service: str = "api", address: str = "10.0.0.1") -> Regis
 
 
 def mesh_gateway(node: str, port: int, address: str = "127.0.0.1") -> Register:
-    return Register(Node(node, address), Service("gateway", "gateway", "mesh-gateway", port=port, proxy=Proxy("")))
+    return Register(
+        Node(node, address), Service("gateway", "gateway", "mesh-gateway", port=port, proxy=Proxy(authorized=True))
+    )
 
 
 async def start_cluster(world: World, datacenter: str, servers: int = 1, **settings: object) -> Running:

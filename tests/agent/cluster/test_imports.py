@@ -32,7 +32,7 @@ async def test_a_watched_service_is_imported_and_outlives_its_datacenter():
         server = await east.start_server("east", wan_port=0)
         client = await east.start_client("client")
         west = await other.start_server("west", wan_port=0, datacenter="west")
-        gateway = Service("gateway", "gateway", "mesh-gateway", port=8443, proxy=Proxy(""))
+        gateway = Service("gateway", "gateway", "mesh-gateway", port=8443, proxy=Proxy(authorized=True))
         await west.write(sidecar("a"), sidecar("a", "db"), Register(Node("edge", "10.0.0.9"), gateway))
         await server.cluster.wan.gossip.join(["{}:{}".format(*west.cluster.wan.gossip.address)])
         await server.write(Deregister("nothing"))  # there is a leader

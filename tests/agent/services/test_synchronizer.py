@@ -1,5 +1,6 @@
 from copy import copy
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -365,3 +366,28 @@ async def test_a_sidecars_named_ports_wait_for_servers_that_can_store_them(agent
     server_level = LEVEL
     await trio.sleep(180)
     assert len((await agent.services())["api-sidecar-proxy"].proxy.local_service_ports) == 2
+
+
+async def test_a_mesh_gateway_is_authorized_only_by_its_own_token(agent: Agent, autojump_clock: Clock) -> None:
+    granted, apply = set(), agent.backend.apply
+
+    def on_behalf(token: str) -> SimpleNamespace:
+        async def apply_if_granted(command: Command) -> CommandResult:
+            if token not in granted:
+                raise PermissionDenied("no mesh:write")
+            return await apply(command)
+
+        return SimpleNamespace(apply=apply_if_granted)
+
+    agent.backend.on_behalf = on_behalf
+    body = {"Kind": "mesh-gateway", "Name": "wan", "Port": 8443}
+    await agent.state.add_service(service_definition(body), token="t")
+    await trio.sleep(1)
+    assert not (await agent.services())["wan"].proxy.authorized
+    granted.add("t")
+    await trio.sleep(180)
+    assert (await agent.services())["wan"].proxy.authorized
+    granted.clear()
+    await agent.state.add_service(service_definition(body | {"Port": 443}), token="t")
+    await trio.sleep(180)
+    assert (await agent.services())["wan"].proxy.authorized

@@ -165,7 +165,9 @@ async def test_the_local_mode_needs_a_healthy_gateway_on_each_side(autojump_cloc
         assert places(agent) == []
         assert "this datacenter has no healthy mesh gateway" in problems(agent)
         await backend.apply(
-            Register(Node("edge", "10.0.0.9"), Service("gw", "gw", "mesh-gateway", port=1, proxy=Proxy()))
+            Register(
+                Node("edge", "10.0.0.9"), Service("gw", "gw", "mesh-gateway", port=1, proxy=Proxy(authorized=True))
+            )
         )
         await settle()
         assert (places(agent), problems(agent)) == ([(0, "10.0.0.9")], "")

@@ -1,5 +1,6 @@
 """The routes of a mesh gateway, as rendered and as a worker looks them up."""
 
+import pytest
 from msgspec.structs import replace
 
 from mesh.model.ca import CaRoots
@@ -8,7 +9,7 @@ from mesh.model.check import Check, ServiceHealth
 from mesh.model.remotes import GatewayAddress, Origin, RemoteCluster, instance_key
 from mesh.proxy.resources import difference, merged
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
-from mesh.proxy.sni_index import SniIndex
+from mesh.proxy.sni_index import PASSES_MAX, LoopGuard, SniIndex
 from mesh.proxyconfig.chain_validation import servable_chain
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.gateway import as_proxy
@@ -36,7 +37,7 @@ class Gateway:
 
     def __init__(self, *entries: object, service: Service = GATEWAY, **config: object) -> None:
         effective = Cluster(*entries).config
-        service = as_proxy(replace(service, proxy=Proxy("", config=config)), effective)
+        service = as_proxy(replace(service, proxy=Proxy(config=config, authorized=True)), effective)
         host, roots = HostFacts("dc1", "10.0.0.1", default_allow=False), CaRoots(trust_domain="td.consul")
         own = (ServiceHealth(NODE, service, ()),)
         self._own = SidecarFacts(host, service, 0, roots, "chain", "key", (), effective, {}, mesh_gateways=own)
@@ -143,6 +144,14 @@ def test_the_gateway_can_listen_on_its_wan_address_and_has_no_idle_timeout() -> 
     assert config.connection_defaults.tcp_idle_timeout_s == 0
 
 
+@pytest.mark.parametrize("prefix", ["envoy_gateway", "envoy_mesh_gateway"])
+def test_bind_addresses_have_their_own_ports(prefix: str) -> None:
+    named = {"lan": {"address": "10.0.0.8"}, "wan": {"Address": "0.0.0.0", "Port": 443}}
+    config = Gateway(**{f"{prefix}_bind_addresses": named, f"{prefix}_no_default_bind": True}).render()
+
+    assert [(one.bind_address, one.bind_port) for one in config.gateway] == [("10.0.0.8", 8443), ("0.0.0.0", 443)]
+
+
 def test_a_change_of_one_instance_sends_only_its_service() -> None:
     gateway = Gateway(local_networks="10.0.0.0/8")
     services = {f"s{at}": tuple(row(f"10.1.{at}.{one}") for one in range(5)) for at in range(100)}
@@ -164,3 +173,12 @@ def test_a_client_on_the_gateways_host_is_local_although_its_source_is_not_the_n
         one.render(DC2)
     assert gateway.reaches(name, GATEWAY.address) == behind_balancer.reaches(name, "10.0.0.8") == ["192.0.2.2"]
     assert behind_balancer.reaches(name, GATEWAY.address) is None
+
+
+def test_only_open_relays_with_the_same_client_hello_are_a_loop() -> None:
+    guard = LoopGuard()
+    for _ in range(PASSES_MAX):
+        guard.opened(b"a")
+    assert (guard.is_looping(b"a"), guard.is_looping(b"b")) == (True, False)
+    guard.closed(b"a")
+    assert not guard.is_looping(b"a")

@@ -1,0 +1,30 @@
+"""The mark on mesh gateways that may carry calls between clusters.
+
+Anyone with service:write on some name can register a mesh gateway, and a gateway can drop every call that it gets. So
+callers and remote clusters use only the instances that have `Proxy.authorized`. No API has that field. Setting it needs
+mesh:write, which Consul's mesh gateways need too.
+"""
+
+from msgspec.structs import replace
+
+from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy, Service
+from mesh.names import fold
+
+
+def is_authorized(service: Service) -> bool:
+    """Return whether the service is a mesh gateway that may carry calls."""
+    return service.proxy is not None and service.proxy.authorized
+
+
+def with_authorization(service: Service, *, authorized: bool = True) -> Service:
+    """Return a mesh gateway with the mark set or cleared, and any other service as it is."""
+    if service.kind != MESH_GATEWAY_KIND:
+        return service
+    return replace(service, proxy=replace(service.proxy or Proxy(), authorized=authorized))
+
+
+def gains_authorization(service: Service, former: Service | None) -> bool:
+    """Return whether the service has the mark, and `former`, the instance that it replaces, had none for this name."""
+    if not is_authorized(service):
+        return False
+    return former is None or not is_authorized(former) or fold(former.service) != fold(service.service)
