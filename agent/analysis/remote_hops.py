@@ -88,7 +88,8 @@ def local_gateway_hop(located: Located) -> Hop:
 
 def _gateway_hop(name: HopName, where: str, gateways: Sequence[GatewayAddress]) -> Hop:
     if not gateways:
-        return Hop(name, "failed", f"{where} has no mesh gateway", f"start one there: {_START_GATEWAY}")
+        fix = f"start one there: {_START_GATEWAY} (with ACLs, its token needs mesh:write)"
+        return Hop(name, "failed", f"{where} has no mesh gateway", fix)
     if healthy := [one for one in gateways if one.healthy]:
         return Hop(name, "ok", _places(healthy))
     text = f"no mesh gateway of {where} is healthy ({_places(gateways)})"

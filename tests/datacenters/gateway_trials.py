@@ -179,15 +179,17 @@ def test_under_acls_other_datacenters_use_only_a_gateway_with_mesh_write_also_af
         (tmp_path / "east").mkdir()
         east = stack.enter_context(gateway_mesh(tmp_path / "east", "-dev", "-datacenter=east"))
 
-        def start(name: str, also: str = "") -> None:
+        def start(name: str, port: int, also: str = "") -> None:
             rules = f'service "{name}" {{ policy = "write" }} {also}'
             policy = json.loads(west.agent.put("/v1/acl/policy", {"Name": name, "Rules": rules}))
             token = json.loads(west.agent.put("/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
             address = west.addresses[name] = loopback_address()
-            west.command("gateway", name, "-kind", "mesh-gateway", "-address", address, token=token)
+            west.command(
+                "gateway", name, "-kind", "mesh-gateway", "-address", address, f"-mesh-port={port}", token=token
+            )
 
-        start("rogue")
-        start("wan", 'mesh = "write"')
+        start("rogue", PORT + 1)
+        start("wan", PORT, 'mesh = "write"')
         west.wait_output("a token that has mesh:write", "rogue")
         west.backend("api")
         east.command("join", "-wan", west.agent.address)
@@ -195,7 +197,7 @@ def test_under_acls_other_datacenters_use_only_a_gateway_with_mesh_write_also_af
         sites = Sites(east, west, west)
         call(sites, "remote", "api")
         endpoints = east.command("proxy-config", "endpoints", "-service=web")
-        assert [f"{west.addresses[name]}:{PORT}" in endpoints for name in ("wan", "rogue")] == [True, False]
+        assert [f"{west.addresses[name]}:" in endpoints for name in ("wan", "rogue")] == [True, False]
 
         west.agent.kill()
         assert east.request(UPSTREAM_PORTS["remote"], gateway="web").backend == "api"
