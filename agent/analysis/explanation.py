@@ -28,6 +28,7 @@ from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import is_label_of, is_local, query_in, split_label, upstream_label
+from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
 from mesh.names import fold, qualified_name
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.proxy.target_report import EndpointReport, TargetReport, circuit_breaker_state
@@ -151,7 +152,7 @@ async def explain(
     new = proposed_entries(proposed, applied)
     located, intentions = Located(backend), Intentions(backend, new.values())
     caller = await find_caller(asked.caller, located)
-    label = await _called_label(asked.service, caller, located, datacenter)
+    label = await _called_label(asked.service, caller, located, applied, datacenter)
     remote = RemoteCalls(backend, located, datacenter)
     await remote.begin(label)
     config, chain = await _compile(label, applied | new, caller, located, remote.inputs, datacenter)
@@ -216,7 +217,7 @@ async def explain(
     )
 
 
-async def _called_label(text: str, caller: Caller, located: Located, datacenter: str) -> str:
+async def _called_label(text: str, caller: Caller, located: Located, applied: Entries, datacenter: str) -> str:
     """Return the label of the called service. A name means a remote service if the caller declares only that one."""
     if not is_local(text):
         name, origin = split_label(text)
@@ -224,7 +225,12 @@ async def _called_label(text: str, caller: Caller, located: Located, datacenter:
             raise InvalidRequest(f"{text!r} is not a service; write api, api@dc2, api@peer=east or query=NAME")
         return name if origin.datacenter == datacenter else text
     named = (await find_caller(text, located)).service
-    if named not in (text, qualified_name(*text.rpartition(".")[::2])):
+    qualified = qualified_name(*text.rpartition(".")[::2])
+    is_unknown = named == text and not located.instances[named]
+    if named == qualified or (is_unknown and declared_namespace(applied.get((DECLARING_KIND, fold(qualified))))):
+        named = qualified
+        await located.read((qualified,))
+    elif named != text:
         raise InvalidRequest(f"sidecars call a service by its name alone: explain a call to {named}")
     proxies = [row.service.proxy for row in caller.instances if row.service.proxy]
     declared = {upstream_label(one, datacenter) for proxy in proxies for one in proxy.upstreams}

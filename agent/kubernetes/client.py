@@ -6,20 +6,20 @@ import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import httpx
 import msgspec
 import trio
 import yaml
 
+from agent.kubernetes.failures import failure_reason
 from agent.system.memory_files import as_path
 from mesh.errors import ConfigError, MeshError, Unreachable
 from mesh.kubernetes.deep_json import decoded_to_depth
-from mesh.kubernetes.kinds import Key, Kind
+from mesh.kubernetes.kinds import Json, Key, Kind
 
 T = TypeVar("T")
-Json = dict[str, Any]
 Params = Mapping[str, str | int]
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -140,7 +140,8 @@ class KubeClient:
                         raise ApiError(f"{method} {path}: {_message(await response.aread())}", response.status_code)
                     self._token.expire()
         except (httpx.HTTPError, ssl.SSLError) as error:
-            raise Unreachable(f"{method} {path}: cannot reach the Kubernetes API server: {error!r}") from error
+            reason = failure_reason(error)
+            raise Unreachable(f"{method} {path}: cannot reach the Kubernetes API server: {reason}") from error
 
 
 def _typed(kind: Kind, body: Json) -> Json:

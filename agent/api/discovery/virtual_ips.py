@@ -68,10 +68,11 @@ class VirtualIpsApi(StateFamily):
         command = VirtualIpsAssign(fields.text("Service"), tuple(fields.texts("ManualVIPs")))
         before = (await backend.read(ListVirtualIps(), ReadOptions())).value
         found = require_applied(await backend.apply(command))
+        taken = set(command.addresses)
         former = (
             split_label(row.service)
             for row in before
-            if fold(row.service) != fold(command.service) and not set(row.manual).isdisjoint(command.addresses)
+            if not taken.isdisjoint(row.manual) and fold(row.service) != fold(command.service)
         )
         moved: list[FormerHolder] = [{"ServiceName": {"Name": name}, "Peer": origin.peer} for name, origin in former]
         shape: Assigned = {"Found": found, "UnassignedFrom": moved if found and moved else None}

@@ -358,7 +358,7 @@ def explain(
     unknown = [] if found["Listeners"] else [found.get("Caller", caller)]
     is_remote = bool(found.get("RemotePaths")) and is_local(caller)  # the hops have described the service
     names = unknown if is_reachable or is_remote else [*unknown, service]
-    tell_unknown(api, [name for name in names if is_local(name)])
+    tell_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
 
 
 def _selected(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from mesh.errors import ConfigError, Refused
-from mesh.kubernetes.kinds import Key
+from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.resources.cluster import Cluster, Origin, values_at
 from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, REFERRING_KINDS
 from mesh.kubernetes.resources.fallbacks import fallback_intentions, fallback_specs, with_whole_wildcards
 from mesh.kubernetes.resources.gateway_api import DECIDING_KINDS, GatewayObjects
-from mesh.kubernetes.resources.kinds import FOLLOWED, CustomKind, Json, Resource
+from mesh.kubernetes.resources.kinds import FOLLOWED, CustomKind, Resource
 from mesh.kubernetes.resources.tenancy import confined
 from mesh.kubernetes.resources.wanted import EntryKey, Rejection, Wanted, candidate, folded, resource_entry
 from mesh.resources.annotations import configures_mesh
@@ -98,6 +98,8 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
     origin, latest = Origin(kind.name, resource.key), kind.latest
     manifest = {"apiVersion": latest.api_version, "kind": latest.name, "metadata": metadata, "spec": spec}
     bare = {**manifest, "metadata": {"name": name, "namespace": namespace}}
+    if kind.name == GATEWAY and (problem := own.gateway_problem(resource)):
+        return Wanted(origin, resource, None, (candidate(origin, manifest),), Rejection("Invalid", problem))
     fallbacks = (
         candidate(origin, {**bare, "spec": one}, is_fallback=True) for one in fallback_specs(kind.name, manifest)
     )
