@@ -47,14 +47,13 @@ async def proves_server_role(port: PortTls, pool: RpcPool, server: ServerMember)
     """Return True if mTLS is optional, or if the gossip member proves with its certificate that it is a server."""
     if not port.is_closed:
         return True
-    with trio.move_on_after(PROOF_S):
-        try:
-            await pool.call(server.address, CALLS.encode(StatusCall()), timeout_s=PROOF_S)
-            return True
-        except MeshError as error:
-            text = "%s advertises itself as a server but could not be verified, so it is not added: %s"
-            logging.getLogger("mesh.agent").warning(text, server.name, error)
-    return False
+    try:
+        await pool.call(server.address, CALLS.encode(StatusCall()), timeout_s=PROOF_S)
+    except MeshError as error:
+        text = "%s advertises itself as a server but could not be verified, so it is not added: %s"
+        logging.getLogger("mesh.agent").warning(text, server.name, error)
+        return False
+    return True
 
 
 class AskedTrust:

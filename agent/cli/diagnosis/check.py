@@ -206,6 +206,9 @@ def _of_access(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
     config = own.debug_config if own else {}
     look = partial(findings.of_servers, is_for_trying=bool(config.get("DevMode")))
     yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", findings.Health, look)
+    members = queries.cached("/v1/agent/members", tuple) or ()
+    if health := queries.cached("/v1/operator/autopilot/health", findings.Health):
+        yield from server_findings.of_raft_membership(health, members)
     if config.get("DevMode"):
         yield Finding("access", "everybody", "well", "access is unrestricted, as expected with -dev")
         return
@@ -216,7 +219,6 @@ def _of_access(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
     if config.get("ACLsEnabled"):
         yield from queries.evaluate("access", "/v1/acl/replication", findings.Replication, findings.of_replication)
         yield from _of_auth_methods(queries)
-    members = queries.cached("/v1/agent/members", tuple) or ()
     yield from setting_findings.of_server_settings(members)
     if own:
         yield findings.of_calls(own)

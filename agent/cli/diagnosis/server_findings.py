@@ -1,4 +1,4 @@
-"""Findings of `mesh check` about scheduled backups and overload protection."""
+"""Findings of `mesh check` about Raft membership, scheduled backups and overload protection."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -6,10 +6,12 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.diagnosis.findings import Finding, some_names
+from agent.cli.diagnosis.findings import Finding, Health, Member, some_names
+from agent.gossip.servers import SERVER_ROLE
 
 OVERDUE_S: Final = 600.0  # beyond two intervals; allows for a slow backup and for clock offsets
 CALLERS_MAX: Final = 5  # per agent
+_ALIVE: Final = 1
 
 
 class ServerBackups(msgspec.Struct, rename="pascal", frozen=True):
@@ -43,6 +45,15 @@ class AgentOverload(msgspec.Struct, rename="pascal", frozen=True):
     query_error: str
     mode: str
     throttled: tuple[ThrottledRead, ...]
+
+
+def of_raft_membership(health: Health, members: Sequence[Member]) -> Iterator[Finding]:
+    """Report servers that are alive in gossip, but that the leader has not added to Raft."""
+    alive = {one.name for one in members if one.status == _ALIVE and one.tags.get("role") == SERVER_ROLE}
+    if missing := sorted(alive - {server.name for server in health.servers}):
+        text = f"{some_names(missing)}: running as a server, but the leader has not added it to Raft"
+        fix = f"search the leader's log for `not added`; if it gives no reason, restart the agent on {missing[0]}"
+        yield Finding("cluster", "raft", "warning", text, fix)
 
 
 def of_overload(agents: Sequence[AgentOverload]) -> Iterator[Finding]:

@@ -113,13 +113,7 @@ class ClientBackend(RemoteBackend):
                 # Blocking queries would deliver a policy that moves between scopes as two changes, with a gap between.
                 raise unknown_to_server("a server", "config entries by scope need subscriptions")
             options = replace(options, wait_s=max(0.0, until - trio.current_time()))
-        server = self._servers.preferred()
-        try:
-            return await super().read(query, options)
-        except NoLeader as error:
-            if options.consistency == "stale":  # this server has restarted, and another may still have its state
-                self._report(server, error)
-            raise
+        return await super().read(query, options)
 
     def read_at_once(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT] | None:
         """Return the result of a stale read if a subscription has it, or else None."""
@@ -174,8 +168,11 @@ class ClientBackend(RemoteBackend):
                 self._report(server, failed)
                 error = failed
             except (NoLeader, NotLeader) as leaderless:
-                if server is not None and server.is_replica:
-                    self._report(server, leaderless)  # a replica stays leaderless under a leader of an older release
+                # An election ends within the hold time and moves no client. After that, the server may be cut off or
+                # not in Raft, or it has restarted and another can still serve stale reads. A replica stays leaderless
+                # under a leader of an older release.
+                if trio.current_time() >= until or (server is not None and server.is_replica):
+                    self._report(server, leaderless)
                 error = leaderless
             if trio.current_time() >= until or (server is None and self.is_alone()):
                 self._metrics.count("consul.client.rpc.failed")

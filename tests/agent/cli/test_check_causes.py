@@ -10,8 +10,9 @@ from agent.cli.diagnosis import connection_findings, findings
 from agent.cli.diagnosis.check import ranked
 from agent.cli.diagnosis.check_queries import Queries
 from agent.cli.diagnosis.connection_findings import Gauge, Metrics, has_subscriptions, of_connection
-from agent.cli.diagnosis.findings import Finding, Health, Member, Overview, Own, Service
+from agent.cli.diagnosis.findings import Finding, Health, Member, Overview, Own, Server, Service
 from agent.cli.diagnosis.policy_findings import Analyzed
+from agent.cli.diagnosis.server_findings import of_raft_membership
 from agent.cli.diagnosis.traffic_findings import Call, of_traffic
 from agent.cli.observability.signals_view import EdgeRow, Silent, Traffic
 
@@ -156,6 +157,15 @@ def test_few_failed_calls_recovered_services_and_denials_are_not_failures():
 
 def test_failing_calls_that_another_finding_explains_are_not_repeated():
     assert diagnosed(edge("web", "ill", 100), edge("web", "api", 100), silent=(Silent("api", "n1", ":80"),)) == []
+
+
+def test_a_live_server_that_is_not_in_raft_is_named():
+    health = Health(0, (Server("s1", healthy=True, voter=True, serf_status="alive"),))
+    members = [CLIENT, server("s1"), server("s3", FAILED)]
+    assert not list(of_raft_membership(health, members))
+    (found,) = of_raft_membership(health, [*members, server("s2")])
+    assert found.level == "warning"
+    assert found.text == "s2: running as a server, but the leader has not added it to Raft"
 
 
 def test_failures_precede_faults_and_faults_precede_advice():

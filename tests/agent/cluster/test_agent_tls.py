@@ -2,6 +2,7 @@
 
 import random
 import re
+import socket
 import time
 from contextlib import suppress
 
@@ -13,6 +14,7 @@ from agent.ca.agent_certificate import FILE, load_identity
 from agent.cluster import trust
 from agent.cluster.joining import joined_by_token
 from agent.config import AgentConfig
+from agent.gossip.servers import parse_server
 from agent.rpc import RpcPool, open_connection
 from agent.rpc.caller import Caller
 from agent.rpc.calls import (
@@ -34,6 +36,7 @@ from mesh.errors import MeshError, OutcomeUnknown, Refused, Unreachable
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
 from tests.support.clusters import three_servers, until, world
+from tests.support.flaky_servers import member
 
 
 def are_certified(*agents) -> bool:
@@ -245,6 +248,42 @@ async def test_gossip_makes_no_server_of_a_client_or_a_stranger(caplog, has_cert
         assert list(server.cluster.raft.status.voters) == ["id-s1"]
         assert not server.cluster.raft.status.learners
         assert are_certified(liar) == has_certificate
+
+
+async def test_a_server_that_left_is_added_again_by_a_leader_that_has_restarted_since(tmp_path):
+    for name in ("s1", "s2"):
+        (tmp_path / name).mkdir()
+    async with world(expect=1) as cluster:
+        leader = await cluster.start_server("s1", tmp_path / "s1")
+        server = await cluster.start_server("s2", tmp_path / "s2", expect=0)
+        client = await cluster.start_client("c1")
+        await until(lambda: are_certified(leader, server, client) and "id-s2" in server.cluster.raft.status.voters)
+        await require(leader)
+        files = [tmp_path / name / "raft" / FILE for name in ("s1", "s2")]
+        await until(lambda: all(b'"required":true' in file.read_bytes() for file in files))
+        await cluster.agents.pop("s2").leave()
+        await until(lambda: list(leader.cluster.raft.status.voters) == ["id-s1"])
+        await until(lambda: {one.name: one.status for one in client.cluster.gossip.members()}["s2"] == "left")
+
+        await leader.kill()
+        leader = await cluster.start_server("s1", tmp_path / "s1")  # only the client remembers that s2 left
+        del cluster.agents["c1"]  # s2 joins through the leader alone
+        server = await cluster.start_server("s2", tmp_path / "s2", expect=0)
+        await until(lambda: "id-s2" in leader.cluster.raft.status.voters)
+        assert await server.write(KvSet("k", b"v"))
+
+
+async def test_the_leader_logs_a_server_whose_port_does_not_respond(caplog, monkeypatch):
+    monkeypatch.setattr(trust, "PROOF_S", 0.05)
+    async with world(expect=1) as cluster:
+        leader = (await cluster.start_server("s1")).cluster
+        await until(lambda: leader.port.shown.is_certified)
+        await require(cluster.agents["s1"])
+        await until(lambda: leader.port.is_closed)
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            server = parse_server(member("s2", silent.getsockname()[1]), "dc1")
+            assert not await trust.proves_server_role(leader.port, leader._pool, server)
+        assert re.search("s2 .* is not added: .* did not answer within", caplog.text)
 
 
 async def test_agents_that_were_off_for_months_come_back_unless_they_were_revoked(tmp_path, monkeypatch, caplog):

@@ -105,6 +105,14 @@ async def test_without_a_leader_it_asks_until_the_hold_time_is_over():
         assert isinstance(await client.apply(KvSet("k")), Applied)
 
 
+async def test_it_changes_servers_once_its_server_has_had_no_leader_for_the_hold_time():
+    async with client_of("no leader", "fine", hold_s=0.3) as (client, _, flaky):
+        with pytest.raises(NoLeader):
+            await client.apply(KvSet("k"))
+        assert not flaky[1].calls  # an ordinary election moves no client
+        assert isinstance(await client.apply(KvSet("k")), Applied)
+
+
 async def test_a_server_that_sheds_load_is_not_asked_again():
     async with client_of("busy", "fine") as (client, _, flaky):
         with pytest.raises(LimitExceeded):
