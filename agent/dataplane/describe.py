@@ -227,7 +227,8 @@ def _state(endpoint: PooledEndpoint) -> str:
         return "ejected"
     if endpoint.gate is not None and endpoint.gate.state != "open":
         return endpoint.gate.state
-    if not endpoint.usable:
+    # A pause is often over before an operator looks, so the state lasts until a trial succeeds.
+    if not endpoint.usable or (endpoint.suspension is not None and endpoint.suspension.is_failing):
         return "unreachable"
     return "healthy"
 

@@ -29,6 +29,19 @@ def split_label(label: str) -> tuple[str, Origin]:
     return name, Origin(peer=where.removeprefix(PEER_PREFIX)) if where.startswith(PEER_PREFIX) else Origin(where)
 
 
+def intention_name_problem(name: str) -> str:
+    """Return an error message if an intention names a service by a remote label, which matches no call, or else ""."""
+    service, origin = split_label(name)
+    if origin.peer:
+        return (
+            f"an intention cannot name {name}: for a peer's caller, write a service-intentions entry whose source has "
+            f'Name = "{service}" and Peer = "{origin.peer}". The peer authorizes calls to its own services'
+        )
+    if origin.datacenter:
+        return f"an intention cannot name {name}: write {service}, which matches in every datacenter of the federation"
+    return ""
+
+
 def caller_label(caller: ServiceRef) -> str:
     """Return the label of an authenticated caller. Only a caller from another datacenter has a `datacenter`."""
     peer, name = split_source(caller.name)

@@ -10,7 +10,7 @@ from mesh.errors import ConfigError
 from mesh.model.catalog import TERMINATING_KIND, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.destinations import split_label
+from mesh.model.destinations import split_label, upstream_label
 from mesh.model.kubernetes_services import is_unmeshed
 from mesh.names import fold, service_spiffe_id
 from mesh.prepared_queries import selected_by
@@ -108,6 +108,7 @@ class UpstreamRender:
         self, upstream: Upstream, known: UpstreamFacts, chain: Chain, here: Surroundings, warnings: list[str]
     ) -> None:
         self._name = upstream.destination_name
+        self._label = upstream_label(upstream, here.datacenter)
         self._settings = upstream_config(upstream, here.service_defaults, warnings, here.gateway_mode)
         self._port_name = upstream.destination_port
         self._off_mesh: OffMesh | None = None
@@ -298,7 +299,7 @@ class UpstreamRender:
         for priority, (instances, remote) in enumerate(zip(target.instances, groups, strict=True)):
             if remote is not None:
                 rows = [row for row in self.selected(instances) if port.is_on(row.service)]
-                for endpoint in remote.endpoints(rows, priority, self._name, self._warnings):
+                for endpoint in remote.endpoints(rows, priority, self._label, self._warnings):
                     found.setdefault(endpoint.id, endpoint)
                 continue
             identity = self._local_id(instances.service) if any(groups) else ""

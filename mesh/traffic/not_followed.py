@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from mesh.model.catalog import NETWORK_NAMESPACE
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.destinations import intention_name_problem
 from mesh.traffic.fields import Table, lenient_body
 from mesh.traffic.gateways import TERMINATING
 from mesh.traffic.rule_checks import quoted
@@ -54,17 +55,29 @@ def protocol_problem(protocol: str, where: str) -> str:
     return f"{where} {quoted(protocol)} is not one of {', '.join(PROTOCOLS)}{hint}"
 
 
+def _gateway_mode_problems(settings: Table, where: str) -> Iterator[str]:
+    mode = settings.table("MeshGateway").text("Mode")
+    if mode not in ("", "none", "local", "remote"):  # sidecars would bypass the gateways
+        yield f"{where}MeshGateway.Mode {quoted(mode)} is not one of none, local, remote"
+
+
 def not_followed(entry: ConfigEntry) -> Iterator[str]:
     """Yield an error message for each unsupported setting in the entry."""
     body = Table(entry.body, f"{entry.kind} {entry.name}")
     match entry.kind:
         case "service-defaults":
             upstreams = body.table("UpstreamConfig")
-            named = [("Protocol", body), ("UpstreamConfig.Defaults.Protocol", upstreams.table("Defaults"))]
-            named += [(f"UpstreamConfig.Overrides[{number}].Protocol", one)
+            named = [("", body), ("UpstreamConfig.Defaults.", upstreams.table("Defaults"))]
+            named += [(f"UpstreamConfig.Overrides[{number}].", one)
                       for number, one in enumerate(upstreams.tables("Overrides"))]  # fmt: skip
-            yield from filter(None, (protocol_problem(one.text("Protocol"), where) for where, one in named))
+            for where, one in named:
+                yield from filter(None, [protocol_problem(one.text("Protocol"), f"{where}Protocol")])
+                yield from _gateway_mode_problems(one, where)
+        case "service-intentions":
+            names = entry.name, *(one.text("Name") for one in body.tables("Sources"))
+            yield from filter(None, map(intention_name_problem, names))
         case "proxy-defaults":
+            yield from _gateway_mode_problems(body, "")
             protocol = body.table("Config").plain().get("protocol")
             yield from filter(None, [protocol_problem(str(protocol or ""), "Config.protocol")])
             if NETWORK_NAMESPACE in body.table("Config").plain():

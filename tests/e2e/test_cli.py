@@ -175,6 +175,8 @@ def test_names_that_no_service_has_are_noted(mesh: Run, tmp_path: Path) -> None:
         port = 81
         connect { sidecar_service { proxy {
           upstreams { destination_name = "chekout" local_bind_port = 19191 }
+          upstreams { destination_name = "far" destination_peer = "east" local_bind_port = 19192 }
+          upstreams { destination_name = "near" destination_type = "prepared_query" local_bind_port = 19193 }
         } } }
     """)
     assert mesh("services", "register", str(caller)).stderr == note

@@ -27,6 +27,7 @@ from agent.system.runtime import Runtime
 from mesh.authz import authorize
 from mesh.errors import InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
+from mesh.model.destinations import intention_name_problem
 from mesh.model.intention import Intention, IntentionAction, split_source
 from mesh.model.query import GetConfigEntry, GetIntention, ListIntentions, MatchIntentions, ReadOptions
 from mesh.names import fold
@@ -282,6 +283,8 @@ class IntentionsApi(StateFamily):
         for name in ("SourcePeer", "SourceSamenessGroup"):
             if fields.text(name) or split_source(source)[0]:
                 raise Refused(f"{name} field is not supported on this endpoint. Use config entries instead")
+        if problem := intention_name_problem(source) or intention_name_problem(destination):
+            raise Refused(problem)
         if fields.mapping("JWT"):
             raise InvalidRequest("the JWT field of an intention is not supported")
         if fields.text("SourceType") not in ("", "consul"):

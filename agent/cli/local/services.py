@@ -87,7 +87,7 @@ def register(
 
 
 def _upstreams(value: Json) -> Iterator[str]:
-    """Yield the names of the upstream services in a service definition."""
+    """Yield the names of the local services that a service definition has as upstreams."""
     if not isinstance(value, dict):
         return
     members = {name.replace("_", "").lower(): inner for name, inner in value.items()}
@@ -96,7 +96,10 @@ def _upstreams(value: Json) -> Iterator[str]:
     upstreams = members.get("upstreams")
     for upstream in upstreams if isinstance(upstreams, list) else ():
         if isinstance(upstream, dict):
-            yield _field({name.replace("_", ""): inner for name, inner in upstream.items()}, "destinationname")
+            fields = {name.replace("_", ""): inner for name, inner in upstream.items()}
+            is_remote = _field(fields, "datacenter") or _field(fields, "destinationpeer")
+            if not is_remote and _field(fields, "destinationtype") != "prepared_query":
+                yield _field(fields, "destinationname")
 
 
 def _host_and_port(text: str) -> Json:

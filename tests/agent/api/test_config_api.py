@@ -258,6 +258,12 @@ async def test_policies_that_no_sidecar_could_follow_are_refused(api, entry, tex
             'Filter for subset "v1" is not a valid expression: Selector "Service.Mta" is not valid',
         ),
         ({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "gprc"}}, "(did you mean grpc?)"),
+        ({"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "Local"}}, 'Mode "Local" is not one of'),
+        (
+            {"Kind": "service-defaults", "UpstreamConfig": {"Defaults": {"MeshGateway": {"Mode": "lokal"}}}},
+            'UpstreamConfig.Defaults.MeshGateway.Mode "lokal" is not one of none, local, remote',
+        ),
+        ({"Kind": "service-intentions", "Sources": [{"Name": "a@peer=east", "Action": "deny"}]}, 'Peer = "east"'),
         (
             {
                 "Kind": "mesh",
@@ -417,3 +423,10 @@ async def test_declaring_a_service_does_not_read_the_other_entries(api, monkeypa
     entry = {"Kind": "service-traffic", "Name": "api_shop", "Meta": {"namespace": "shop"}}
     assert ((await api.put("/v1/config", entry)).text, reads) == ("true", [])
     assert ((await api.put("/v1/config", {**entry, "Meta": {}})).text, reads) == ("true", [1])
+
+
+@pytest.mark.parametrize(("source", "destination"), [("web@dc2", "api"), ("web", "api@dc2")])
+async def test_an_intention_cannot_name_a_datacenter(api, source, destination):
+    body = {"SourceName": source, "DestinationName": destination, "Action": "deny"}
+    response = await api.put(f"/v1/connect/intentions/exact?source={source}&destination={destination}", body)
+    assert (response.status_code, "matches in every datacenter" in response.text) == (500, True), response.text

@@ -9,6 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from agent.dataplane.describe import _state
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.metrics import TargetMetrics
@@ -257,3 +258,14 @@ async def test_when_all_are_suspended_the_local_instance_is_tried_first(autojump
     for endpoint in target.endpoints:
         endpoint.suspend()
     assert {target.fail_over(None, ()).id for _ in range(10)} == {"0"}
+
+
+async def test_an_endpoint_is_reported_as_unreachable_until_a_trial_succeeds(autojump_clock):
+    target = PooledTarget(Reactor(), random.Random(0), TargetMetrics({"envoy_cluster_name": "api"}), Names())
+    target.update(TargetConfig("api", (), endpoints=(EndpointConfig("far", "192.0.2.1", 1),), spans_clusters=True))
+    (endpoint,) = target.endpoints
+    endpoint.suspend()
+    assert endpoint.suspension.wake(endpoint.suspension.ends_at)
+    assert (endpoint.usable, _state(endpoint)) == (True, "unreachable")
+    endpoint.reached()
+    assert _state(endpoint) == "healthy"
