@@ -12,6 +12,7 @@ from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.ca.parsing import parsing
 from mesh.errors import ConfigError
+from mesh.model.destinations import split_label
 from mesh.names import fold
 from mesh.proxy.description import (
     ENDPOINTS_DESCRIBED_MAX,
@@ -78,7 +79,8 @@ def describe(
 
 
 def _to(service: str, targets: Iterable[PooledTarget]) -> Iterator[PooledTarget]:
-    return (one for one in targets if fold(one.config.service) == fold(service))
+    name = fold(split_label(service)[0])  # the target `api@dc2` has the service `api`
+    return (one for one in targets if fold(one.config.service) == name)
 
 
 def _shown_listener(item: ServedListener) -> str:

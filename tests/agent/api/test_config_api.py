@@ -428,5 +428,5 @@ async def test_declaring_a_service_does_not_read_the_other_entries(api, monkeypa
 @pytest.mark.parametrize(("source", "destination"), [("web@dc2", "api"), ("web", "api@dc2")])
 async def test_an_intention_cannot_name_a_datacenter(api, source, destination):
     body = {"SourceName": source, "DestinationName": destination, "Action": "deny"}
-    response = await api.put(f"/v1/connect/intentions/exact?source={source}&destination={destination}", body)
+    response = await api.put("/v1/connect/intentions/exact", body, source=source, destination=destination)
     assert (response.status_code, "matches in every datacenter" in response.text) == (500, True), response.text

@@ -9,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.dataplane.describe import _state
+from agent.dataplane.describe import _state, _to
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.metrics import TargetMetrics
@@ -262,7 +262,9 @@ async def test_when_all_are_suspended_the_local_instance_is_tried_first(autojump
 
 async def test_an_endpoint_is_reported_as_unreachable_until_a_trial_succeeds(autojump_clock):
     target = PooledTarget(Reactor(), random.Random(0), TargetMetrics({"envoy_cluster_name": "api"}), Names())
-    target.update(TargetConfig("api", (), endpoints=(EndpointConfig("far", "192.0.2.1", 1),), spans_clusters=True))
+    endpoints = (EndpointConfig("far", "192.0.2.1", 1),)
+    target.update(TargetConfig("api@dc2", (), endpoints=endpoints, service="api", spans_clusters=True))
+    assert list(_to("api@dc2", [target])) == [target]
     (endpoint,) = target.endpoints
     endpoint.suspend()
     assert endpoint.suspension.wake(endpoint.suspension.ends_at)
