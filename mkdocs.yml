@@ -106,6 +106,9 @@ nav:
           - how-to/upgrade.md
           - how-to/containers.md
           - how-to/multiple-datacenters.md
+          - how-to/peering.md
+          - how-to/mesh-gateways.md
+          - how-to/regional-failover.md
           - how-to/gossip.md
   - Kubernetes:
       - kubernetes/index.md
@@ -135,12 +138,16 @@ nav:
       - reference/resources.md
       - reference/traffic.md
       - reference/intentions.md
+      - reference/mesh-gateways.md
+      - reference/peering.md
       - reference/redirection.md
       - reference/network-namespaces.md
       - reference/acl.md
+      - reference/replication.md
       - reference/metrics.md
       - reference/response-flags.md
       - reference/service-ports.md
+      - reference/remote-upstreams.md
       - reference/ports.md
       - reference/limits.md
       - reference/http2.md

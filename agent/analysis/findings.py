@@ -1,13 +1,13 @@
 """Problems in the traffic configuration as a whole, for `mesh analyze` and `mesh check`."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import suppress
 from functools import partial
 
 import msgspec
 
 from agent.analysis.located import Located, in_namespace
 from agent.analysis.port_findings import port_problems
+from agent.analysis.remote_findings import remote_problems
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
@@ -17,7 +17,7 @@ from mesh.errors import ConfigError
 from mesh.model.catalog import EDGE_KINDS, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.intention import WILDCARD, Intention
+from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.proxyconfig.off_mesh import gateway_service, originates, other_spellings
@@ -57,7 +57,7 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     is_news = True
     while is_news:
         config = await computed(stored, partial(compiler.compile, stored, located.homes))
-        chains = await computed(stored, partial(_chains, config, datacenter))
+        chains, invalid = await computed(stored, partial(_chains, config, datacenter))
         others = (name for chain in chains for name in other_spellings(chain, is_backend=True))
         is_news = await located.read((*others, *(service for chain in chains for service in _services_of(chain))))
     instances = located.instances
@@ -72,10 +72,13 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
         if any(row.service.kind in EDGE_KINDS for row in located.registered.get(name, ()))
     }
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value
+    remote = [Finding(*one) for one in await remote_problems(backend, chains, intentions)]
     return await computed(
         stored,
         lambda: (
+            *remote,
             *_of_resources(config),
+            *_of_invalid_chains(invalid, config),
             *_permissive(config),
             *_shadowed_intentions(intentions),
             *dict.fromkeys(_of_chains(chains, partly_hidden | gateways, instances, datacenter)),
@@ -88,22 +91,36 @@ def _services_of(chain: Chain) -> Iterator[str]:
         part.service
         for target in (chain.target, *chain.targets)
         for part in target.instances
-        if not is_external(part.service)
+        if not is_external(part.service) and not part.is_peer
     )
 
 
-def _chains(config: EffectiveConfig, datacenter: str) -> list[Chain]:
-    """Compile the chain of each configured service, for every namespace whose callers may see it differently."""
+def _chains(config: EffectiveConfig, datacenter: str) -> tuple[list[Chain], dict[str, str]]:
+    """Compile the chain of each configured service, for every namespace whose callers may see it differently.
+
+    Also return the error for each service whose chain is invalid.
+    """
     chains: list[Chain] = []
+    invalid: dict[str, str] = {}
     names = {entry.name: frozenset((name,)) for (kind, name), entry in config.entries.items() if kind in _ROUTING_KINDS}
     for one in (one for named in config.resources.values() for one in named):
         if one.route_sets or one.tcp_routes or one.destinations or one.version_subsets:
             names[service_label(one.service)] = one.related_names
     for name, related in sorted(names.items()):
         for view in config.distinct_views(related):
-            with suppress(ConfigError):  # sidecars log the problem and keep their previous configuration
+            try:
                 chains.append(compile_chain(name, view, datacenter=datacenter))
-    return chains
+            except ConfigError as error:
+                invalid[name] = str(error)
+    return chains, invalid
+
+
+def _of_invalid_chains(errors: Mapping[str, str], config: EffectiveConfig) -> Iterator[Finding]:
+    """Report the invalid chains of a secondary datacenter. The primary validates no write against its entries."""
+    if errors and any(entry.is_replicated for entry in config.entries.values()):
+        advice = "change or delete the local entry that conflicts with the primary's; see `mesh replication status`"
+        for service, error in errors.items():
+            yield Finding("replication-conflict", service, f"{error}, so sidecars keep their previous routes", advice)
 
 
 def _of_resources(config: EffectiveConfig) -> Iterator[Finding]:
@@ -135,18 +152,20 @@ def _permissive(config: EffectiveConfig) -> Iterator[Finding]:
 def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
     """Find the intentions and permissions that never decide, because another one takes precedence."""
     rules = [rule for rule in intentions if not rule.audit]
-    for_all_callers = [rule for rule in rules if rule.source == WILDCARD != rule.destination]
+    for_all_callers = [
+        rule for rule in rules if rule.source == wildcard_for(rule.source) and rule.destination != WILDCARD
+    ]
     for wide in rules:
-        if wide.destination != WILDCARD or wide.source == WILDCARD:
+        if wide.destination != WILDCARD or wide.source == wildcard_for(wide.source):
             continue
-        for narrow in for_all_callers:
+        for narrow in (one for one in for_all_callers if one.source == wildcard_for(wide.source)):
             own = any((one.source, one.destination) == (wide.source, narrow.destination) for one in rules)
             if wide.action != narrow.action and not own:
                 yield Finding(
                     "hidden-intention",
                     f"{wide.source} => {WILDCARD}",
                     f"this intention does not apply to calls to {narrow.destination}: "
-                    f"{WILDCARD} => {narrow.destination} has higher precedence because it names the destination",
+                    f"{narrow.source} => {narrow.destination} has higher precedence because it names the destination",
                     f"create an intention for {wide.source} => {narrow.destination}",
                 )
     for rule in rules:
@@ -182,6 +201,8 @@ def _of_chains(
             is_unmeshed = are_unmeshed(instances.get(target.instances[0].service, ()))
             if is_external(target.name) or originates(chain, target) or is_unmeshed:
                 continue  # it has no sidecars to count
+            if any(group.elsewhere for group in target.instances):
+                continue  # a datacenter's instances are known here only while they are called
             made = render.target(target)
             count = len(made.endpoints)
             if not count:

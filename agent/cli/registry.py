@@ -69,6 +69,7 @@ SECTIONS: dict[str, dict[str, Listed]] = {
         "get": Listed("agent.cli.service_mesh.resources", "get", "List applied resources"),
         "intention": Listed("agent.cli.service_mesh.intention", "intention", "Allow or deny calls between services"),
         "egress": Listed("agent.cli.service_mesh.egress", "egress", "List the external hosts that services use"),
+        "peering": Listed("agent.cli.service_mesh.peering", "peering", "Manage peerings with other clusters"),
         "proxy-config": Listed(
             "agent.cli.service_mesh.proxy_config", "proxy_config", "Show the configuration of the local proxies"
         ),
@@ -92,6 +93,9 @@ SECTIONS: dict[str, dict[str, Listed]] = {
         "login": Listed("agent.cli.acl.login", "login", "Log in with an auth method to get an ACL token"),
         "logout": Listed("agent.cli.acl.login", "logout", "Destroy an ACL token created by `login`"),
         "operator": Listed("agent.cli.operations.operator", "operator", "Manage Raft peers and autopilot"),
+        "replication": Listed(
+            "agent.cli.operations.replication", "replication", "Replicate config entries from the primary datacenter"
+        ),
         "secure": Listed("agent.cli.security.secure", "secure", "Require agent certificates and turn on ACLs"),
         "snapshot": Listed("agent.cli.operations.snapshot", "snapshot", "Back up and restore the cluster's state"),
         "join-token": Listed("agent.cli.security.agent_tls", "join_token", "Manage the tokens that admit new hosts"),
@@ -105,7 +109,6 @@ _OWN_PROXIES = "agents run the sidecars themselves; register one with `connect {
 NOT_HERE = {
     "connect envoy": f"{_OWN_PROXIES}, or start a gateway with `mesh gateway`",
     "connect proxy": _OWN_PROXIES,
-    "peering": "cluster peering is not implemented",
     "resource": "Consul's v2 resource API is not implemented",
     "troubleshoot": "use `mesh check`, `mesh proxy-config` and `mesh tap` instead",
 }

@@ -12,6 +12,7 @@ from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.ca.parsing import parsing
 from mesh.errors import ConfigError
+from mesh.model.destinations import split_label
 from mesh.names import fold
 from mesh.proxy.description import (
     ENDPOINTS_DESCRIBED_MAX,
@@ -27,6 +28,7 @@ from mesh.proxy.description import (
 )
 from mesh.proxy.resources import ChainListener, ServedListener
 from mesh.proxy.sidecar_config import FilterChain, InboundListener, OutboundListener, SidecarConfig, TargetConfig
+from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 
 
@@ -77,7 +79,8 @@ def describe(
 
 
 def _to(service: str, targets: Iterable[PooledTarget]) -> Iterator[PooledTarget]:
-    return (one for one in targets if fold(one.config.service) == fold(service))
+    name = fold(split_label(service)[0])  # the target `api@dc2` has the service `api`
+    return (one for one in targets if fold(one.config.service) == name)
 
 
 def _shown_listener(item: ServedListener) -> str:
@@ -95,7 +98,16 @@ def _port_name(item: ServedListener) -> str:
 
 def _tcp_routes(item: ServedListener) -> tuple[TcpRule, ...]:
     listener = item.listener
+    if isinstance(listener, ChainListener) and listener.chain.sni_routing is not None:
+        return tuple([_as_rule(target) for target in listener.chain.targets])
     return () if isinstance(listener, InboundListener) else listener.tcp_routes
+
+
+def _as_rule(target: TargetConfig) -> TcpRule:
+    """Return a mesh gateway's target as a TLS rule. One pattern stands for the names of all its instances."""
+    instance = target.endpoints[0].server_name if target.endpoints else ""
+    names = target.server_names + ((f"i-*.{instance.partition('.')[2]}",) if instance else ())
+    return TcpRule((WeightedTarget(target.name),), "local clients" if target.local_only else "", server_names=names)
 
 
 def _default_target(item: ServedListener) -> str:
@@ -146,7 +158,7 @@ def _with_chain(described: ListenerDescription, chain: FilterChain) -> ListenerD
         tls, mtls = "mesh", "strict"
     elif chain.tls is not None:
         tls, mtls = "terminate", chain.tls.options.client_auth
-    elif chain.server_names or any(rule.server_names for rule in chain.tcp_routes):
+    elif chain.server_names or chain.sni_routing is not None or any(rule.server_names for rule in chain.tcp_routes):
         tls = "passthrough"
     return replace(
         described, chain=chain.name, server_names=chain.server_names, tls=tls, mtls=mtls,
@@ -217,6 +229,9 @@ def _state(endpoint: PooledEndpoint) -> str:
         return "ejected"
     if endpoint.gate is not None and endpoint.gate.state != "open":
         return endpoint.gate.state
+    # A pause is often over before an operator looks, so the state lasts until a trial succeeds.
+    if not endpoint.usable or (endpoint.suspension is not None and endpoint.suspension.is_failing):
+        return "unreachable"
     return "healthy"
 
 
@@ -228,7 +243,7 @@ def _endpoint(item: ServedListener, target: PooledTarget, endpoint: PooledEndpoi
         listener=_shown_listener(item),
         target=target.name,
         endpoint=endpoint.id,
-        address=endpoint.host,
+        address=endpoint.place,
         state=_state(endpoint),
         weight=endpoint.weight,
         priority=endpoint.priority,

@@ -13,11 +13,13 @@ from agent.ca.declarations import Declaration, LeafKey
 from agent.ca.leaves import LeafManager
 from agent.credentials.store import Credentials
 from agent.gateways.backends import Backends, scope_queries
+from agent.gossip.servers import ServerList
 from agent.jwks.key_sets import KeySets
 from agent.services.local_state import LocalState
 from agent.sidecars.certificates import SidecarCertificates
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import MESH_SERVICES, calls_of
+from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
 from agent.sidecars.tracing import Tracing
 from agent.state.intention_default import IntentionDefault
@@ -31,6 +33,7 @@ from mesh.gateways.reports import ListenerProblem
 from mesh.gateways.sockets import Member
 from mesh.jwt.rules import KeySource
 from mesh.model.catalog import EDGE_KINDS, Proxy, Service
+from mesh.model.destinations import is_local
 from mesh.model.query import Asks, ListServiceHealth
 from mesh.model.scopes import GATEWAYS
 from mesh.names import fold
@@ -71,6 +74,7 @@ class GatewayHost:
     tracing: Tracing
     rng: random.Random
     acls_enforced: Callable[[], bool]
+    servers: ServerList
     rendering: trio.Lock = field(default_factory=trio.Lock)  # the gateways share a compiler, which threads use
 
 
@@ -164,7 +168,8 @@ class EdgeSource:
         if needs_all and not self._certificates.is_complete:
             return Waiting(until=trio.current_time() + REFUSAL_CHECK_S)
         entitlement = self._entitlement(registration)
-        needs = await _computed(config, partial(self._renderer.needs, config, service, entitlement))
+        remotes = cluster.value(REMOTE_CLUSTERS, ())
+        needs = await _computed(config, partial(self._renderer.needs, config, service, entitlement, remotes))
         if needs.has_wildcard != self._has_wildcard:
             self._has_wildcard = needs.has_wildcard
             return Waiting(until=trio.current_time())
@@ -180,7 +185,7 @@ class EdgeSource:
         own = SidecarFacts(
             host, service, 0, self._host.leaves.roots, leaf.certificate_pem, leaf.private_key_pem, (),
             config, {}, keys=self._host.key_sets.keys, calls=cluster.value(calls_of(service.service), ()),
-            credentials=credentials,
+            credentials=credentials, remotes=remotes, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
         )  # fmt: skip
         facts = GatewayFacts(
             own,
@@ -219,11 +224,13 @@ class EdgeSource:
         cluster = self._cluster
         queries = scope_queries((GATEWAYS, *sidecar_scopes(service, proxy, (), cluster.chains)))
         queries.append(cast(Asks[object], calls_of(service.service)))  # for the backends that have no sidecar
+        queries += cast(tuple[Asks[object], ...], (REMOTE_CLUSTERS, MESH_GATEWAYS))
         cluster.follow(self._key, (*queries, cast(Asks[object], MESH_SERVICES)) if self._has_wildcard else queries)
         if not cluster.has_entries or self._key in cluster.waiting():
             return False
         if self._has_wildcard:
-            self._compiler.set_mesh_services(frozenset(row.service for row in cluster.value(MESH_SERVICES, ())))
+            names = (row.service for row in cluster.value(MESH_SERVICES, ()))
+            self._compiler.set_mesh_services(frozenset(filter(is_local, names)))
         return True
 
     def _named_leaf(self, service: str) -> Credential | None:

@@ -45,7 +45,7 @@ _KIND_OF: Mapping[str, str] = {
     name: kind
     for kind, names in {
         "flag": """CleanupDeadServers DisableRedirects DisableUpgradeMigration EnableTagOverride
-            Force ForceWithoutCrossSigning GRPCUseTLS H2PingUseTLS Legacy Local Replace Required ServersByToken
+            Enabled Force ForceWithoutCrossSigning GRPCUseTLS H2PingUseTLS Legacy Local Replace Required ServersByToken
             SkipNodeUpdate TCPUseTLS TLSSkipVerify""",
         "integer": """DefaultPort FailuresBeforeCritical FailuresBeforeWarning MaxTrailingLogs MinQuorum OutputMaxSize
             Port Precedence SuccessBeforePassing Uses""",
@@ -54,7 +54,7 @@ _KIND_OF: Mapping[str, str] = {
             ServerStabilizationTime Timeout""",
         "ttl": "ExpirationTTL MaxTokenTTL TTL",
         "lock_delay": "LockDelay",
-        "texts": "Args Datacenters NodeChecks ScriptArgs Tags",
+        "texts": "Args Datacenters NodeChecks ScriptArgs ServerExternalAddresses Tags",
         "list": """Checks NodeIdentities Permissions Policies Ports Roles ServiceChecks ServiceIdentities
             TemplatedPolicies""",
         "object": """Check Config Connect Coord DNS Header JWT Locality OverrideMeshGateway Proxy Service State

@@ -38,6 +38,9 @@ from agent.rpc.calls import (
 )
 from agent.rpc.credential_calls import PrivateKeyCall
 from agent.rpc.diagnostics_calls import DiagnosticsCall
+from agent.rpc.import_calls import WantImportsCall
+from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall
+from agent.rpc.replication_calls import EntryBatchCall, ReplicationCall
 from agent.rpc.subscription_calls import ReadIndexCall
 from agent.rpc.traffic_calls import EdgesGatherCall, EdgesPollCall
 from mesh.acl.agents import AgentRights
@@ -98,8 +101,23 @@ def _operator(_: Store, rights: Rights, call: OperatorCall) -> None:
     rights.require("operator", "read" if isinstance(call.action, ListServers) else "write")
 
 
+def _peering(_: Store, rights: Rights, call: object) -> None:
+    rights.require("peering", "read" if isinstance(call, StreamTimesCall) else "write")
+
+
 def _diagnostics(_: Store, rights: Rights, __: object) -> None:
     rights.require("operator", "read")
+
+
+def _replication(_: Store, rights: Rights, call: ReplicationCall) -> None:
+    if call.action == "brief":
+        return  # less than the status of ACL replication, which is public too
+    is_change = call.action in ("enable", "disable")
+    rights.require("operator", "write" if is_change or call.action == "preview" else "read")
+    if is_change:  # it decides who writes every config entry and intention
+        rights.require("mesh", "write")
+        if not rights.allows_all("intention", "write"):
+            raise rights.denial("intention", "write", "")
 
 
 def _agent_tls(store: Store, rights: Rights, call: AgentTlsCall) -> None:
@@ -150,6 +168,7 @@ _RULES: Final[Mapping[type[object], Callable[[Store, Rights, Any], None]]] = {
     EdgesPollCall: _agent,
     ResolveTokenCall: _anybody,  # the secret is the credential
     ElsewhereCall: _anybody,  # authorized by the remote datacenter
+    EntryBatchCall: _agent,  # agents may read all entries except private keys
     EventCall: _event,
     FirstTokenCall: _anybody,  # only once; a reset needs a file on the leader's disk
     JoinCall: _anybody,  # the handler checks the join token or key
@@ -159,16 +178,19 @@ _RULES: Final[Mapping[type[object], Callable[[Store, Rights, Any], None]]] = {
     LoginCall: _anybody,  # the auth method authenticates the caller
     LogoutCall: _anybody,  # the secret is the credential
     OperatorCall: _operator,
+    **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _peering),
     PlacesCall: _anybody,
     PrivateKeyCall: _anybody,  # the handler authorizes both the agent and the token
     ReadIndexCall: _agent,
     RenewSessionCall: _session,
+    ReplicationCall: _replication,
     ServerSettingsCall: _anybody,  # gossip publishes the same
     SignLeafCall: _leaf,
     StatusCall: _anybody,
     TrustCall: _anybody,
     UsageGatherCall: _usage,
     UsageReportCall: _agent,
+    WantImportsCall: _agent,
 }
 
 RULED: Final = frozenset(_RULES)

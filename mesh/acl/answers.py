@@ -19,6 +19,7 @@ from mesh.model.catalog import AddressHolder, Node, NodeServices, Service, Servi
 from mesh.model.check import Check, NodeHealth, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.coordinate import NodeCoordinate
+from mesh.model.destinations import split_label
 from mesh.model.intention import Intention
 from mesh.model.kv import KvEntry, Lock
 from mesh.model.prepared_query import PreparedQuery
@@ -44,14 +45,20 @@ from mesh.model.query import (
     ListChecksInState,
     ListConfigEntries,
     ListCoordinates,
+    ListImportedHealth,
+    ListImportedServices,
     ListIntentions,
     ListKv,
     ListKvKeys,
     ListLocks,
+    ListMeshGateways,
     ListNodeChecks,
     ListNodeHealth,
     ListNodes,
+    ListOverriddenEntries,
+    ListPeerings,
     ListPreparedQueries,
+    ListRemoteClusters,
     ListScopedEntries,
     ListServiceChecks,
     ListServiceHealth,
@@ -61,9 +68,11 @@ from mesh.model.query import (
     ListVirtualIps,
     MatchIntentions,
     OrderByDistance,
+    ReadPeer,
     ReadTransaction,
     ResolvePreparedQuery,
 )
+from mesh.model.remotes import ImportedService, RemoteCluster
 from mesh.model.session import Session
 from mesh.model.summary import CatalogSummary, catalog_summary
 from mesh.model.transaction import ResultRow, TransactionAnswer
@@ -197,11 +206,11 @@ def _coordinates(_: Store, rights: Rights, __: object, rows: tuple[NodeCoordinat
 
 
 def _virtual_ips(_: Store, rights: Rights, __: object, rows: tuple[VirtualIp, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("service", "read", row.service))
+    return _those(rows, lambda row: rights.allows("service", "read", split_label(row.service)[0]))
 
 
 def _virtual_ip(_: Store, rights: Rights, __: object, row: VirtualIp | None) -> object:
-    return row if row is None or rights.allows("service", "read", row.service) else None
+    return row if row is None or rights.allows("service", "read", split_label(row.service)[0]) else None
 
 
 def _address(_: Store, rights: Rights, __: object, holder: AddressHolder | None) -> object:
@@ -350,6 +359,56 @@ def _acl(_: Store, rights: Rights, __: object, rows: tuple[AclRow, ...]) -> obje
     return rows if rights.allows("acl", "write") else tuple(map(hidden, rows))
 
 
+# -- remote clusters
+
+
+def _ask_imported(rights: Rights, query: ListImportedHealth) -> None:
+    if query.origin.datacenter:  # watching it makes the leader import the service
+        rights.require("service", "read", query.service)
+
+
+def _ask_peerings(rights: Rights, _: object) -> None:
+    rights.require("peering", "read")
+
+
+def _mesh_gateways(_: Store, rights: Rights, __: object, rows: tuple[ServiceHealth, ...]) -> object:
+    kept: tuple[ServiceNode | ServiceHealth, ...] = _those(rows, lambda row: _sees_instance(rights, row))
+    return _each(kept, lambda row: _instance_shown(rights, row))
+
+
+def _remote_clusters(_: Store, rights: Rights, __: object, rows: tuple[RemoteCluster, ...]) -> object:
+    return _those(rows, lambda row: not row.origin.peer or rights.allows("mesh", "read"))
+
+
+def may_read_peers(rights: Rights) -> bool:
+    """Return whether the caller may discover the services of peers, whose names the local rules do not describe.
+
+    As in Consul, that takes service:write on any service, or service:read and node:read on all.
+    """
+    if rights.actual.allows_any("service", "write"):  # `warn` mode must not suggest this permission
+        return True
+    return rights.allows_all("service", "read") and rights.allows_all("node", "read")
+
+
+def hides_peer(rights: Rights, query: Asks[object]) -> bool:
+    """Return whether the query's whole result is hidden. That is reported even for an empty one, to reveal nothing."""
+    return isinstance(query, ReadPeer) and not may_read_peers(rights)
+
+
+def _of_peer(_: Store, rights: Rights, read: ReadPeer, value: object) -> object:
+    if may_read_peers(rights):
+        return value
+    return None if isinstance(read.query, GetNodeServices) else {} if isinstance(read.query, ListServices) else ()
+
+
+def _imported_services(_: Store, rights: Rights, __: object, rows: tuple[ImportedService, ...]) -> object:
+    return rows if rights.actual.allows("mesh", "read") or may_read_peers(rights) else ()
+
+
+def _imported_health(_: Store, rights: Rights, query: ListImportedHealth, rows: tuple[ServiceHealth, ...]) -> object:
+    return _those(rows, lambda row: rights.allows("service", "read", query.service) and _sees_node(rights, row.node))
+
+
 # -- the cluster
 
 
@@ -372,6 +431,8 @@ _ASKED: Final[Mapping[type[object], Callable[[Rights, Any], None]]] = {
     GetCaConfig: _ask_ca_config,
     GetAutopilotConfig: _ask_autopilot,
     ListAcl: _ask_acl,
+    ListPeerings: _ask_peerings,
+    ListImportedHealth: _ask_imported,
 }
 
 _SEEN: Final[Mapping[type[object], Callable[[Store, Rights, Any, Any], object]]] = {
@@ -400,6 +461,7 @@ _SEEN: Final[Mapping[type[object], Callable[[Store, Rights, Any, Any], object]]]
     GetConfigEntry: _all,
     ListConfigEntries: _entries,
     ListScopedEntries: _entries,
+    ListOverriddenEntries: _entries,
     GetCaRoots: _all,
     GetCaConfig: _all,
     ListVirtualIps: _virtual_ips,
@@ -413,6 +475,12 @@ _SEEN: Final[Mapping[type[object], Callable[[Store, Rights, Any, Any], object]]]
     FindAclToken: _all,  # the caller already has the secret
     GetAclMode: _all,
     GetIntentionDefault: _all,
+    ListMeshGateways: _mesh_gateways,
+    ListRemoteClusters: _remote_clusters,
+    ListPeerings: _all,
+    ListImportedServices: _imported_services,
+    ListImportedHealth: _imported_health,
+    ReadPeer: _of_peer,
 }
 
 RULED: Final = frozenset(_SEEN)

@@ -29,7 +29,9 @@ from mesh.model.command import (
     CoordinatesUpdate,
     Deregister,
     EntriesApply,
+    EntriesReplicate,
     FormatsBegin,
+    ImportsApply,
     IntentionDefaultSet,
     IntentionDelete,
     IntentionUpsert,
@@ -38,9 +40,14 @@ from mesh.model.command import (
     KvSet,
     KvUnlock,
     LockDelaysEnd,
+    PeeringDelete,
+    PeeringSet,
     PreparedQueryDelete,
     PreparedQuerySet,
     Register,
+    RemoteClusterDelete,
+    RemoteClusterSet,
+    ReplicationSet,
     RestoreChunk,
     RestoreEnd,
     SessionCreate,
@@ -51,6 +58,7 @@ from mesh.model.command import (
     VirtualIpsBegin,
 )
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.mesh_gateways import gains_authorization
 from mesh.model.packed_entries import written_by
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.reserved import is_server_service
@@ -155,6 +163,8 @@ def _require_service(store: Store, rights: Rights, node: str, service: Service) 
             rights.require("service", "write", name)
             if is_server_service(name):  # clients find servers by this service, so a wildcard rule is not enough
                 rights.require("operator", "write")
+    if gains_authorization(service, old):
+        rights.require("mesh", "write")
 
 
 def _names_of(service: Service) -> tuple[str, ...]:
@@ -257,6 +267,8 @@ def _entries_applied(store: Store, rights: Rights, command: EntriesApply) -> Non
 
 def _require_entry(store: Store, rights: Rights, kind: str, name: str, entry: ConfigEntry | None) -> None:
     entries.require_write(rights, kind, name, entry)
+    if entry is None and (replica := store.replicas.rows.get((kind, fold(name)))):
+        entry = replica.entry  # deleting an override puts the primary's entry into effect
     entries.require_intentions_kept(store.config, rights, kind, name, entry)
 
 
@@ -419,9 +431,16 @@ _RULES: Final[Mapping[type[object], _Rule]] = {
     AgentTlsSet: _leader,
     AuditReport: _server,
     CaRootsSet: _leader,
+    EntriesReplicate: _leader,
     FormatsBegin: _leader,
+    ImportsApply: _leader,
     IntentionDefaultSet: _leader,
     LockDelaysEnd: _leader,
+    PeeringDelete: _leader,
+    PeeringSet: _leader,
+    RemoteClusterDelete: _leader,
+    RemoteClusterSet: _leader,
+    ReplicationSet: _leader,
     TombstonesReap: _leader,
     VirtualIpsBegin: _leader,
 }

@@ -10,9 +10,11 @@ JsonValue = None | bool | int | float | str | list["JsonValue"] | dict[str, "Jso
 ProxyMode = Literal["", "direct", "transparent"]
 ServiceKind = Literal["", "connect-proxy", "mesh-gateway", "terminating-gateway", "ingress-gateway", "api-gateway"]
 SIDECAR_KIND: Final = "connect-proxy"
+MESH_GATEWAY_KIND: Final = "mesh-gateway"
 TERMINATING_KIND: Final = "terminating-gateway"
 # The gateways that accept traffic from outside the mesh.
 EDGE_KINDS: Final[tuple[ServiceKind, ...]] = ("api-gateway", "ingress-gateway")
+GATEWAY_KINDS: Final[tuple[ServiceKind, ...]] = (*EDGE_KINDS, TERMINATING_KIND, MESH_GATEWAY_KIND)
 
 
 VIRTUAL_NETWORK = "240.0.0.0/4"  # Consul's range for virtual IPs: reserved and not routed
@@ -87,8 +89,15 @@ class ServicePort(msgspec.Struct, frozen=True, gc=False):
         return self.service_port or self.port
 
 
+PEER_PREFIX: Final = "peer="
+
+
 class Upstream(msgspec.Struct, frozen=True, gc=False):
-    """An explicit upstream: the sidecar listens on `local_bind_*` and forwards connections to the destination."""
+    """An explicit upstream: the sidecar listens on `local_bind_*` and forwards connections to the destination.
+
+    A peer is stored in `datacenter`, after PEER_PREFIX. An agent of an earlier release would drop a new field and call
+    the local service of that name, whereas it opens no listener for another datacenter.
+    """
 
     destination_name: str
     destination_type: Literal["", "service", "prepared_query"] = "service"  # empty also means a service
@@ -104,6 +113,11 @@ class Upstream(msgspec.Struct, frozen=True, gc=False):
     def is_to_service(self) -> bool:
         """True if the destination is a service, not a prepared query."""
         return self.destination_type != "prepared_query"
+
+    @property
+    def destination_peer(self) -> str:
+        """The peer that exports the destination, or ""."""
+        return self.datacenter.removeprefix(PEER_PREFIX) if self.datacenter.startswith(PEER_PREFIX) else ""
 
 
 class TransparentProxy(msgspec.Struct, frozen=True, gc=False):
@@ -156,6 +170,7 @@ class Proxy(msgspec.Struct, frozen=True, gc=False):
     mesh_gateway_mode: str = ""
     expose: Expose = Expose()
     local_service_ports: tuple[ServicePort, ...] = ()  # the application's named ports; includes `local_service_port`
+    authorized: bool = False  # of a mesh gateway; see mesh/model/mesh_gateways.py
 
     @property
     def network_namespace(self) -> str:

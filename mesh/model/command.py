@@ -15,7 +15,10 @@ from mesh.model.check import Check
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.coordinate import NodeCoordinate
 from mesh.model.intention import Intention, IntentionAction
+from mesh.model.peering import Peering, PeeringSecrets
 from mesh.model.prepared_query import PreparedQuery
+from mesh.model.remotes import ImportChange, Origin, RemoteCluster
+from mesh.model.replication import Primary, ReplicationMode
 from mesh.model.session import Session
 from mesh.model.transaction import Operation, TransactionAnswer
 from mesh.wire import Codec
@@ -145,6 +148,27 @@ class EntriesApply(msgspec.Struct, frozen=True, tag=True):
     packed: bytes = b""
     cas_index: int | None = None
     owner: str = ""
+
+
+class ReplicationSet(msgspec.Struct, frozen=True, tag=True):
+    """A command to start or stop replicating the primary's entries. Stopping makes replicated entries local."""
+
+    mode: ReplicationMode
+
+
+class EntriesReplicate(msgspec.Struct, frozen=True, tag=True):
+    """A command to store changes of the primary's entries. It fails unless `set_index` is that of the stored state.
+
+    The changes take effect together with the next command that `is_complete`. `bootstrapped` has the keys of
+    `config_entries.bootstrap`, which give way to the primary's entries in a new datacenter.
+    """
+
+    set_index: int
+    primary: Primary
+    packed: bytes = b""
+    deleted: tuple[tuple[str, str], ...] = ()
+    is_complete: bool = False
+    bootstrapped: tuple[tuple[str, str], ...] = ()
 
 
 class IntentionUpsert(msgspec.Struct, frozen=True, tag=True):
@@ -351,6 +375,44 @@ class CoordinatesUpdate(msgspec.Struct, frozen=True, tag=True):
     rows: tuple[NodeCoordinate, ...]
 
 
+class RemoteClusterSet(msgspec.Struct, frozen=True, tag=True):
+    """A command to store the trust bundle and the gateways of another datacenter or of a peer."""
+
+    cluster: RemoteCluster
+
+
+class RemoteClusterDelete(msgspec.Struct, frozen=True, tag=True):
+    """A command to delete a remote cluster and all services that were imported from it."""
+
+    origin: Origin
+
+
+class ImportsApply(msgspec.Struct, frozen=True, tag=True):
+    """A command to change services that are imported from a remote cluster. Each service has at most one change."""
+
+    origin: Origin
+    changes: tuple[ImportChange, ...]
+
+
+class PeeringSet(msgspec.Struct, frozen=True, tag=True):
+    """A command to store a peering if its modify index is `cas_index`, which is 0 for a new one.
+
+    `secrets` and `cluster` replace the stored secrets and the peer's remote cluster, unless they are None.
+    """
+
+    peering: Peering
+    cas_index: int
+    secrets: PeeringSecrets | None = None
+    cluster: RemoteCluster | None = None
+
+
+class PeeringDelete(msgspec.Struct, frozen=True, tag=True):
+    """A command to delete a peering and all that was imported through it, if its modify index is `cas_index`."""
+
+    name: str
+    cas_index: int
+
+
 Change = (
     Register
     | Deregister
@@ -364,6 +426,8 @@ Change = (
     | ConfigEntrySet
     | ConfigEntryDelete
     | EntriesApply
+    | ReplicationSet
+    | EntriesReplicate
     | IntentionUpsert
     | IntentionDelete
     | PreparedQuerySet
@@ -384,6 +448,11 @@ Change = (
     | AclBootstrap
     | AclCopy
     | IntentionDefaultSet
+    | RemoteClusterSet
+    | RemoteClusterDelete
+    | ImportsApply
+    | PeeringSet
+    | PeeringDelete
 )
 Command = Change | Transaction | RestoreEnd | AuditReport
 

@@ -14,7 +14,9 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.coordinate import NodeCoordinate
 from mesh.model.intention import Intention, IntentionAction
 from mesh.model.kv import KvEntry, Lock
+from mesh.model.peering import PeeringReport
 from mesh.model.prepared_query import PreparedQuery
+from mesh.model.remotes import ImportedService, Origin, RemoteCluster
 from mesh.model.session import Session
 from mesh.model.summary import CatalogSummary
 from mesh.model.transaction import Operation, TransactionAnswer
@@ -211,6 +213,10 @@ class ListScopedEntries(Asks[tuple[ConfigEntry, ...]], frozen=True, tag=True):
     scope: str
 
 
+class ListOverriddenEntries(Asks[tuple[ConfigEntry, ...]], frozen=True, tag=True):
+    """A query for the primary's entries that local ones override, without intentions. Older servers reject it."""
+
+
 class GetCaRoots(Asks[CaRoots], frozen=True, tag=True):
     """A query for the CA roots, without private keys."""
 
@@ -294,6 +300,66 @@ class GetIntentionDefault(Asks[IntentionAction | None], frozen=True, tag=True):
     """A query for the default intention policy. The result is None while a new cluster is being set up."""
 
 
+class ListMeshGateways(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True):
+    """A query for this datacenter's mesh gateways, sorted by node and service ID. Older servers reject it."""
+
+
+class ListRemoteClusters(Asks[tuple[RemoteCluster, ...]], frozen=True, tag=True):
+    """A query for the other datacenters and the peers, sorted by origin. Older servers reject it."""
+
+
+class ListImportedServices(Asks[tuple[ImportedService, ...]], frozen=True, tag=True):
+    """A query for the services that peers export to this cluster, sorted by peer and name, without their indexes."""
+
+    peer: str = ""  # empty: all peers
+
+
+class ListImportedHealth(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True):
+    """A query for the last known instances of a remote cluster's service, sorted by node and service ID.
+
+    With `connect` these are the instances that sidecars can call, and otherwise the applications, which only peers
+    send. A datacenter's service is imported while this query is watched, so its first result may be empty.
+    """
+
+    origin: Origin
+    service: str
+    connect: bool = True
+
+
+class ListPeerings(Asks[tuple[PeeringReport, ...]], frozen=True, tag=True):
+    """A query for the cluster peerings, sorted by name. Older servers reject it."""
+
+    name: str = ""  # empty: all
+
+
+CatalogQuery = (
+    ListNodes
+    | ListServices
+    | ListServiceNodes
+    | GetNodeServices
+    | ListNodeChecks
+    | ListServiceChecks
+    | ListChecksInState
+    | ListServiceHealth
+    | ListNodeHealth
+)
+
+
+class ReadPeer(Asks[object], frozen=True, tag=True):
+    """A catalog query about the services that a peer exports to this cluster. An unknown peer has none.
+
+    The peer is not a field of the catalog queries, because older servers would ignore it and return local rows.
+    """
+
+    peer: str
+    query: CatalogQuery
+
+
+def of_peer(peer: str, query: Asks[AnswerT]) -> Asks[AnswerT]:
+    """Return a catalog query for a peer's services, or the query itself if `peer` is empty."""
+    return cast(Asks[AnswerT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
+
+
 Query = (
     ListNodes
     | ListServices
@@ -320,6 +386,7 @@ Query = (
     | GetConfigEntry
     | ListConfigEntries
     | ListScopedEntries
+    | ListOverriddenEntries
     | GetCaRoots
     | GetCaConfig
     | ListVirtualIps
@@ -333,6 +400,12 @@ Query = (
     | FindAclToken
     | GetAclMode
     | GetIntentionDefault
+    | ListMeshGateways
+    | ListRemoteClusters
+    | ListImportedServices
+    | ListImportedHealth
+    | ListPeerings
+    | ReadPeer
 )
 
 _ANSWER_CODECS: dict[type[object], Codec[object]] = {
@@ -361,6 +434,7 @@ _ANSWER_CODECS: dict[type[object], Codec[object]] = {
     GetConfigEntry: Codec(ConfigEntry | None),
     ListConfigEntries: Codec(tuple[ConfigEntry, ...]),
     ListScopedEntries: Codec(tuple[ConfigEntry, ...]),
+    ListOverriddenEntries: Codec(tuple[ConfigEntry, ...]),
     GetCaRoots: Codec(CaRoots),
     GetCaConfig: Codec(CaConfig),
     ListVirtualIps: Codec(tuple[VirtualIp, ...]),
@@ -374,12 +448,19 @@ _ANSWER_CODECS: dict[type[object], Codec[object]] = {
     FindAclToken: Codec(AclToken | None),
     GetAclMode: Codec(AclMode),
     GetIntentionDefault: Codec(IntentionAction | None),
+    ListMeshGateways: Codec(tuple[ServiceHealth, ...]),
+    ListRemoteClusters: Codec(tuple[RemoteCluster, ...]),
+    ListImportedServices: Codec(tuple[ImportedService, ...]),
+    ListPeerings: Codec(tuple[PeeringReport, ...]),
+    ListImportedHealth: Codec(tuple[ServiceHealth, ...]),
 }
 _ADDRESSED_SERVICES: Codec[tuple[AddressedService, ...]] = Codec(tuple[AddressedService, ...])
 
 
 def answer_codec(query: Asks[AnswerT]) -> Codec[AnswerT]:
     """Return the codec for sending the query's result over RPC."""
+    if isinstance(query, ReadPeer):
+        return cast(Codec[AnswerT], _ANSWER_CODECS[type(query.query)])
     if isinstance(query, ListVirtualIps) and query.with_addresses:
         return cast(Codec[AnswerT], _ADDRESSED_SERVICES)
     return cast(Codec[AnswerT], _ANSWER_CODECS[type(query)])

@@ -42,6 +42,7 @@ CONNECTIONS_MAX = 1024  # Envoy's circuit breaker defaults
 PENDING_REQUESTS_MAX = 1024
 REQUESTS_MAX = 1024
 RETRIES_MAX = 3
+VIA = " via "  # in the ID of an endpoint, precedes the address of the mesh gateway that relays to it
 LOCAL_APPLICATION = "local_app"  # Consul's name for the only target of an inbound listener
 
 
@@ -61,7 +62,9 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     priority: int = 0
     locality: str = ""
     metadata: tuple[tuple[str, str], ...] = ()
-    server_name: str = ""  # replaces the target's SNI, for a terminating gateway that stands for another service
+    server_name: str = ""  # replaces the target's SNI, for a gateway or a remote cluster
+    spiffe_id: str = ""  # if set, the only one of the target's expected IDs that this endpoint may have
+    imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -153,6 +156,10 @@ class TargetConfig(msgspec.Struct, frozen=True):
     unavailable_status: int = 503  # of requests while the target has no endpoints
     tls: OriginatedTls | None = None
     dynamic: DynamicHosts | None = None
+    spans_clusters: bool = False  # some endpoints are remote, so failed connections fail over (mesh/proxy/failover.py)
+    server_names: tuple[str, ...] = ()  # see `SniRouting`
+    local_only: bool = False  # see `SniRouting`
+    imported: str = ""  # the label of its own service, if that is in another cluster
 
 
 MtlsMode = Literal["strict", "permissive"]
@@ -279,6 +286,17 @@ class ChainIdentity(msgspec.Struct, frozen=True):
     leaf: Credential
 
 
+class SniRouting(msgspec.Struct, frozen=True):
+    """The routing of a mesh gateway, in which each target of the chain names its own connections.
+
+    A connection goes to the endpoint whose `server_name` is its SNI, healthy or not, or to the target that has the SNI
+    or a `*.suffix` of it among its `server_names`. A `local_only` target serves only the clients that are listed here.
+    """
+
+    local_addresses: tuple[str, ...] = ()  # in their canonical spelling
+    local_networks: tuple[str, ...] = ()
+
+
 class FilterChain(msgspec.Struct, frozen=True):
     """The handling of some of the connections to a gateway's port. `name` is unique within the listener.
 
@@ -306,6 +324,7 @@ class FilterChain(msgspec.Struct, frozen=True):
     head_bytes_max: int = 0  # of a request's headers; 0: the proxy's
     identity: ChainIdentity | None = None
     audit: bool = False
+    sni_routing: SniRouting | None = None  # replaces `tcp_routes`
 
 
 class GatewayListener(msgspec.Struct, frozen=True):
@@ -343,6 +362,18 @@ class ListenerKey(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
 LoggedSide = Literal["inbound", "outbound"]
 
 
+class TrustBundle(msgspec.Struct, frozen=True):
+    """The CA roots of a remote cluster. They are valid only for SPIFFE IDs with its trust domain and datacenter.
+
+    `peer` is the local name of a peer, and is empty for a datacenter of the federation.
+    """
+
+    trust_domain: str
+    datacenter: str
+    roots_pem: tuple[str, ...]
+    peer: str = ""
+
+
 class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     """The proxy of one service instance. Certificates are PEM. The key stays in memory and on the control socket."""
 
@@ -371,6 +402,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     acme_challenges: tuple[tuple[str, str], ...] = ()  # the token and the response of each pending HTTP-01 challenge
     network_namespace: str = ""  # of all its sockets; empty for that of the worker
     inbound_redirect_port: int = 0  # receives redirected connections for all sidecars on the address of `inbound`
+    remote_bundles: tuple[TrustBundle, ...] = ()
 
     def key_of(self, address: str, port: int) -> ListenerKey:
         """Return the key of this sidecar's socket on an address and port."""

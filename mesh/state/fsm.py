@@ -127,6 +127,7 @@ class Fsm:
             store.formats = self.store.formats  # keep the cluster's current format level
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
+            store.keep_replicas(self.store.replicas, index)
         except (Refused, ProtocolError) as error:
             rejected = Rejected(index, str(error))
             return lambda: self._answer(index, data, rejected)

@@ -4,13 +4,15 @@ from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from mesh.model.catalog import NodeServices, ServiceNode
+from mesh.model.catalog import MESH_GATEWAY_KIND, NodeServices, ServiceNode
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.config_entry import SERVICE_INTENTIONS
 from mesh.model.coordinate import NodeCoordinate
 from mesh.model.intention import WILDCARD
 from mesh.model.kv import Lock
+from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, PeeringReport, exports_by_peer
 from mesh.model.query import (
     AnswerT,
     Asks,
@@ -30,11 +32,17 @@ from mesh.model.query import (
     ListAcl,
     ListConfigEntries,
     ListCoordinates,
+    ListImportedHealth,
+    ListImportedServices,
     ListIntentions,
     ListKvKeys,
     ListLocks,
+    ListMeshGateways,
     ListNodeChecks,
+    ListOverriddenEntries,
+    ListPeerings,
     ListPreparedQueries,
+    ListRemoteClusters,
     ListScopedEntries,
     ListServiceHealth,
     ListServiceNodes,
@@ -47,6 +55,8 @@ from mesh.model.query import (
 from mesh.model.session import Session
 from mesh.model.slices import Sliced, finished
 from mesh.names import fold
+from mesh.state.peerings import export_candidates, exported_name
+from mesh.state.replicas import ENTRY_WATCH_KEYS
 from mesh.state.scans import SCANS, gateways_of, group_of, group_position, is_selected, selects_unmeshed
 from mesh.state.service_addresses import ADDRESS_KEYS, addressed_services, addresses_index
 from mesh.state.store import Store
@@ -55,16 +65,22 @@ from mesh.state.watch import (
     ACL_RIGHTS,
     AUTOPILOT,
     COORDINATES,
+    IMPORTS,
     INTENTION_DEFAULT,
     INTENTIONS,
+    MESH_GATEWAYS,
+    PEERINGS,
     PREPARED_QUERIES,
+    REMOTE_CLUSTERS,
     ROOTS,
+    SERVICES,
     SESSIONS,
     VIRTUAL_IPS,
     WatchKey,
     config_key,
     config_kind_key,
     config_scope_key,
+    imported_key,
     intention_destination_key,
     intention_key,
     intention_source_key,
@@ -257,6 +273,10 @@ def _scoped_entries(store: Store, query: ListScopedEntries) -> Reading[object]:
     return _reading(store.config.in_scope(query.scope), store.config.index, config_scope_key(query.scope))
 
 
+def _overridden_entries(store: Store, _: ListOverriddenEntries) -> Reading[object]:
+    return _reading(store.replicas.overridden(store.config), store.config.index, *ENTRY_WATCH_KEYS)
+
+
 def _ca_config(store: Store, query: GetCaConfig) -> Reading[object]:
     return _reading(store.roots.config, store.roots.config.modify_index, ROOTS)
 
@@ -316,6 +336,63 @@ def _acl_mode(store: Store, query: GetAclMode) -> Reading[object]:
     return _reading(store.acl.mode, store.acl.rights_index, ACL_RIGHTS)
 
 
+def _mesh_gateways(store: Store, query: ListMeshGateways) -> Reading[object]:
+    del query
+    catalog = store.catalog
+    keys = sorted(key for key, service in catalog.services.items() if service.kind == MESH_GATEWAY_KIND)
+    return _reading(tuple(map(catalog.health_of, keys)), catalog.indexes.mesh_gateways, MESH_GATEWAYS)
+
+
+def _remote_clusters(store: Store, query: ListRemoteClusters) -> Reading[object]:
+    del query
+    exports = exports_by_peer(store.config.get(EXPORTS_KIND, EXPORTS_NAME))
+    clusters = tuple(
+        replace(cluster, exported=tuple(sorted(exports.get(origin.peer, ()))))
+        for origin, cluster in sorted(store.remotes.clusters.items())
+    )
+    index = max(store.remotes.clusters_index, store.config.kind_index.get(EXPORTS_KIND, 0))
+    return _reading(clusters, index, REMOTE_CLUSTERS, config_kind_key(EXPORTS_KIND))
+
+
+def _imported_services(store: Store, query: ListImportedServices) -> Reading[object]:
+    services = store.remotes.services
+    origins = sorted(origin for origin in services if origin.peer and query.peer in ("", origin.peer))
+    rows = (services[origin][name][0] for origin in origins for name in sorted(services[origin]))
+    return _reading(tuple(replace(row, modify_index=0) for row in rows), store.remotes.names_index, IMPORTS)
+
+
+def _imported_health(store: Store, query: ListImportedHealth) -> Reading[object]:
+    service, instances = store.remotes.imported(query.origin, query.service)
+    rows = map(instances.__getitem__, sorted(instances))
+    if query.connect:
+        found = tuple(row for row in rows if row.service.kind or row.service.connect_native)
+    else:
+        found = tuple(row for row in rows if not row.service.kind)
+    index = store.remotes.names_index if service is None else service.modify_index
+    return _reading(found, index, imported_key(query.origin, query.service))
+
+
+def _peerings(store: Store, query: ListPeerings) -> Reading[object]:
+    catalog, remotes = store.catalog, store.remotes
+    by_peer = exports_by_peer(store.config.get(EXPORTS_KIND, EXPORTS_NAME))
+    reports = []
+    for name, peering in sorted(store.peerings.rows.items()):
+        if query.name in ("", name):
+            cluster = remotes.clusters.get(peering.origin)
+            roots = () if cluster is None else cluster.roots_pem
+            exports = by_peer.get(name, {}) if roots else {}
+            exported = (exported_name(catalog, exports, key) for key in export_candidates(catalog, exports))
+            imported = (service.name for service, _ in remotes.services.get(peering.origin, {}).values())
+            reports.append(
+                PeeringReport(peering, roots, tuple(sorted(imported)), tuple(sorted(filter(None, exported))))
+            )
+    index = max(store.peerings.index, remotes.names_index, store.config.kind_index.get(EXPORTS_KIND, 0))
+    keys = (PEERINGS, IMPORTS, config_kind_key(EXPORTS_KIND))
+    if any(WILDCARD in exports for exports in by_peer.values()):
+        return _reading(tuple(reports), max(index, catalog.indexes.services), *keys, SERVICES)
+    return _reading(tuple(reports), index, *keys)
+
+
 # Each function takes the query type that it is stored under, which the dict's type cannot express.
 _ANSWERERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
     **dict.fromkeys(SCANS, _scanned),
@@ -335,6 +412,7 @@ _ANSWERERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
     GetConfigEntry: _config_entry,
     ListConfigEntries: _config_entries,
     ListScopedEntries: _scoped_entries,
+    ListOverriddenEntries: _overridden_entries,
     GetCaRoots: _ca_roots,
     GetCaConfig: _ca_config,
     ListVirtualIps: _virtual_ips,
@@ -347,4 +425,9 @@ _ANSWERERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
     FindAclToken: _acl_token,
     GetAclMode: _acl_mode,
     GetIntentionDefault: _intention_default,
+    ListMeshGateways: _mesh_gateways,
+    ListRemoteClusters: _remote_clusters,
+    ListImportedServices: _imported_services,
+    ListImportedHealth: _imported_health,
+    ListPeerings: _peerings,
 }

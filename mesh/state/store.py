@@ -25,7 +25,9 @@ from mesh.model.command import (
     CoordinatesUpdate,
     Deregister,
     EntriesApply,
+    EntriesReplicate,
     FormatsBegin,
+    ImportsApply,
     IntentionDefaultSet,
     IntentionDelete,
     IntentionUpsert,
@@ -34,9 +36,14 @@ from mesh.model.command import (
     KvSet,
     KvUnlock,
     LockDelaysEnd,
+    PeeringDelete,
+    PeeringSet,
     PreparedQueryDelete,
     PreparedQuerySet,
     Register,
+    RemoteClusterDelete,
+    RemoteClusterSet,
+    ReplicationSet,
     RestoreChunk,
     SessionCreate,
     SessionDestroy,
@@ -45,20 +52,26 @@ from mesh.model.command import (
     VirtualIpsBegin,
 )
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.formats import LEVEL, knows
+from mesh.model.destinations import remote_label, split_label
+from mesh.model.formats import LEVEL, knows, names_peers
 from mesh.model.intention import IntentionAction
-from mesh.model.ownership import require_owner
+from mesh.model.ownership import replicated_error, require_local, require_owner
 from mesh.model.packed_entries import written_by
+from mesh.model.remotes import Origin
 from mesh.model.session import Session
 from mesh.names import fold
 from mesh.state.acl import AclTable
 from mesh.state.agent_keys import AgentKeyTable
 from mesh.state.catalog import Catalog
-from mesh.state.config import ROUTING_KINDS, ConfigTable
+from mesh.state.change_log import ChangeLog
+from mesh.state.config import ROUTING_KINDS, ConfigTable, EntryKey
 from mesh.state.coordinates import CoordinateTable
 from mesh.state.intentions import IntentionTable
 from mesh.state.kv import KvTable
+from mesh.state.peerings import PeeringTable
 from mesh.state.prepared_queries import PreparedQueryTable
+from mesh.state.remotes import RemoteTable
+from mesh.state.replicas import ReplicaTable
 from mesh.state.restoration import Restoration
 from mesh.state.roots import RootsTable
 from mesh.state.sessions import SessionTable
@@ -88,10 +101,14 @@ class Store:
         self.autopilot = AutopilotConfig()
         self.agent_tls = AgentTls()
         self.agent_keys = AgentKeyTable()
+        self.remotes = RemoteTable()
+        self.peerings = PeeringTable()
+        self.replicas = ReplicaTable()
         self.restoration = Restoration()
         self.formats = 0  # the format level in effect; see mesh.model.formats
         self.restored_index = 0  # the index of the last restore applied here; not replicated
         self.summaries = Summaries()  # a cache; not replicated
+        self.entry_changes: ChangeLog[EntryKey] = ChangeLog()  # since this state was loaded; not replicated
 
     @property
     def cluster_id(self) -> str:
@@ -117,9 +134,19 @@ class Store:
                     self._end_session(session, index, changed)
         if self.coordinates.rows and isinstance(command, Register | Deregister):  # a node may be renamed
             self.coordinates.retain(self.catalog.nodes, index, changed)
+        if index in (self.config.index, self.intentions.index):
+            self._entries_changed(index, changed, is_local=not isinstance(command, EntriesReplicate))
         if self.catalog.virtual_ips.network:
             self._settle_virtual_ips(index, changed)
         return ok
+
+    def _entries_changed(self, index: int, changed: set[WatchKey], *, is_local: bool) -> None:
+        """Record the changed entries for the secondaries, and restore the primary's where an override was deleted."""
+        keys = sorted((key[1], key[2]) for key in changed if key[0] == "config")
+        for key in keys:
+            self.entry_changes.add(index, key)
+        if is_local and self.replicas.state.is_enabled:
+            self.replicas.merge(keys, self.config, self.intentions, index, changed)
 
     def _apply(self, index: int, command: Change, changed: set[WatchKey]) -> bool:
         match command:
@@ -154,17 +181,16 @@ class Store:
                 return self._set_config_entry(command, index, changed)
             case ConfigEntryDelete(kind, name):
                 self._require_owner("", kind, name)
+                require_local(self._entry_header(kind, name))
                 return self._delete_config_entry(command, index, changed)
             case EntriesApply():
                 return self._apply_entries(command, index, changed)
+            case ReplicationSet() | EntriesReplicate():
+                return self.replicas.apply(command, self.config, self.intentions, index, changed)
             case IntentionUpsert():
-                self._require_owner("", SERVICE_INTENTIONS, command.intention.destination)
-                tokens = knows(self.formats, "service-intentions JWT")
-                renames = knows(self.formats, "IntentionUpsert renames by ID")
-                self.intentions.upsert(command.intention, index, changed, tokens=tokens, renames=renames)
+                self._upsert_intention(command, index, changed)
             case IntentionDelete():
-                self._require_owner("", SERVICE_INTENTIONS, command.destination)
-                self.intentions.delete(command.source, command.destination, index, changed)
+                self._delete_intention(command, index, changed)
             case IntentionDefaultSet(policy):
                 self.intention_default, self.intention_default_index = policy, index
                 changed.add(INTENTION_DEFAULT)
@@ -183,6 +209,9 @@ class Store:
                 for kind, name in sorted(self.config.rows):
                     if kind in ROUTING_KINDS:
                         self._settle_virtual_ip(name, index, changed)
+                for origin in sorted(one for one in self.remotes.services if one.peer):
+                    for name in sorted(self.remotes.services[origin]):
+                        self._settle_peer_ip(origin, name, index, changed)
             case VirtualIpsAssign():
                 return self.catalog.virtual_ips.assign(command, index, changed)
             case AutopilotSet(config, cas_index):
@@ -197,6 +226,10 @@ class Store:
                 self.restoration.take(command, index)
             case AclSet() | AclDelete() | AclModeSet() | AclBootstrap() | AclCopy():
                 return self.acl.apply(command, index, changed)
+            case RemoteClusterSet() | RemoteClusterDelete() | ImportsApply():
+                self.remotes.apply(command, index, changed)
+            case PeeringSet() | PeeringDelete():
+                return self.peerings.apply(command, self.remotes, index, changed)
             case FormatsBegin(level):
                 self._begin_formats(level, changed)
             case _:
@@ -219,8 +252,24 @@ class Store:
         self.autopilot = other.autopilot
         self.agent_tls = other.agent_tls
         self.agent_keys = other.agent_keys
+        self.remotes = other.remotes
+        self.peerings = other.peerings
+        self.replicas = other.replicas
+        self.entry_changes = other.entry_changes
         self.restoration = other.restoration
         self.formats = other.formats
+
+    def keep_replicas(self, current: ReplicaTable, index: int) -> None:
+        """Carry replication over into this restored backup, which must not lift the primary's later denies."""
+        if current.state.mode == "on" and (current.rows or current.state.primary.cluster_id):
+            keys = (self.replicas.rows.keys() | self.replicas.pending | current.rows.keys()) - current.pending
+            changed: set[WatchKey] = set()
+            self.replicas = current
+            current.merge(keys, self.config, self.intentions, index, changed)
+            if self.catalog.virtual_ips.network:
+                self._settle_virtual_ips(index, changed)
+        elif not self.replicas.state.is_enabled and current.state.set_index:
+            self.replicas.state = current.state
 
     def _begin_formats(self, level: int, changed: set[WatchKey]) -> None:
         if level > LEVEL:
@@ -258,12 +307,21 @@ class Store:
                 self._settle_virtual_ip(key[1], index, changed)
             elif key[0] == "config" and key[1] in ROUTING_KINDS:
                 self._settle_virtual_ip(key[2], index, changed)
+            elif key[0] == "imported" and key[2]:
+                self._settle_peer_ip(Origin(peer=key[2]), key[3], index, changed)
         if knows(self.formats, _LINKED_IPS):
             for name in sorted(possibly_relinked(self.catalog, self.config, changed)):
                 self._settle_virtual_ip(name, index, changed)
 
+    def _settle_peer_ip(self, origin: Origin, name: str, index: int, changed: set[WatchKey]) -> None:
+        """Give a peer's service a virtual IP under its label while the peer exports it."""
+        if self.remotes.imported(origin, name)[0] is None:
+            self.catalog.virtual_ips.depart(remote_label(name, origin), index, changed)
+        else:
+            self.catalog.virtual_ips.arrive(remote_label(name, origin), index, changed)
+
     def _settle_virtual_ip(self, service: str, index: int, changed: set[WatchKey]) -> None:
-        if connect_key(service) in self.catalog.indexes.of_group:
+        if connect_key(service) in self.catalog.indexes.of_group or self._is_imported(service):
             return
         name = self.config.routed_name(service)
         if not name and knows(self.formats, _LINKED_IPS):
@@ -272,6 +330,10 @@ class Store:
             self.catalog.virtual_ips.arrive(name, index, changed)
         else:
             self.catalog.virtual_ips.depart(service, index, changed)
+
+    def _is_imported(self, label: str) -> bool:
+        name, origin = split_label(label)
+        return bool(origin.peer) and self.remotes.imported(origin, name)[0] is not None
 
     def _set_autopilot(
         self, config: AutopilotConfig, cas_index: int | None, index: int, changed: set[WatchKey]
@@ -303,8 +365,10 @@ class Store:
             self._require_owner(command.owner, entry.kind, entry.name, entry)
         for kind, name in command.deleted:
             self._require_owner(command.owner, kind, name)
+            require_local(self._entry_header(kind, name))
         rules = [entry for entry in written if entry.kind == SERVICE_INTENTIONS]
         for entry in rules:
+            self._require_known_peers(entry)
             require_config_entry(entry, tokens=knows(self.formats, "service-intentions JWT"))
         self.config.put_all(
             [entry for entry in written if entry.kind != SERVICE_INTENTIONS],
@@ -321,16 +385,33 @@ class Store:
 
     def _require_owner(self, writer: str, kind: str, name: str, written: ConfigEntry | None = None) -> None:
         """Raise Refused if an entry has another owner than `writer`."""
-        if not knows(self.formats, "EntriesApply.owner"):
-            return
-        stored = self.config.get(kind, name)
-        if kind == SERVICE_INTENTIONS and (found := self.intentions.entries.get(fold(name))):
-            stored = ConfigEntry(kind, name, meta=found.meta)  # the whole entry would sort all of its sources
-        require_owner(writer, stored, written)
+        if knows(self.formats, "EntriesApply.owner"):
+            require_owner(writer, self._entry_header(kind, name), written)
+
+    def _entry_header(self, kind: str, name: str) -> ConfigEntry | None:
+        return self.intentions.entry_header(name) if kind == SERVICE_INTENTIONS else self.config.get(kind, name)
+
+    def _upsert_intention(self, command: IntentionUpsert, index: int, changed: set[WatchKey]) -> None:
+        self._require_owner("", SERVICE_INTENTIONS, command.intention.destination)
+        self.replicas.require_source_kept(command.intention)
+        tokens = knows(self.formats, "service-intentions JWT")
+        renames = knows(self.formats, "IntentionUpsert renames by ID")
+        self.intentions.upsert(command.intention, index, changed, tokens=tokens, renames=renames)
+
+    def _delete_intention(self, command: IntentionDelete, index: int, changed: set[WatchKey]) -> None:
+        self._require_owner("", SERVICE_INTENTIONS, command.destination)
+        stored = self.intentions.get(command.source, command.destination)
+        if stored is not None and stored.is_replicated:
+            raise replicated_error(f"the intention {stored.source} => {stored.destination}")
+        self.intentions.delete(command.source, command.destination, index, changed)
+
+    def _require_known_peers(self, entry: ConfigEntry) -> None:
+        if names_peers(entry) and not knows(self.formats, "service-intentions Peer"):
+            raise Refused("Sources: Peer is not supported until all servers are upgraded")
 
     def _entry_index(self, kind: str, name: str) -> int:
         """Return a config entry's modify index, or 0 if it does not exist."""
-        entry = self.intentions.config_entry(name) if kind == SERVICE_INTENTIONS else self.config.get(kind, name)
+        entry = self._entry_header(kind, name)
         return 0 if entry is None else entry.modify_index
 
     def _set_config_entry(self, command: ConfigEntrySet, index: int, changed: set[WatchKey]) -> bool:
@@ -339,6 +420,7 @@ class Store:
             return self.config.put(entry, command.cas_index, index, changed)
         if not entry.name:
             raise Refused("Name is required")
+        self._require_known_peers(entry)
         return self.intentions.set_entry(
             entry,
             command.cas_index,

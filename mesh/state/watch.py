@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 
 from mesh.errors import LimitExceeded
+from mesh.model.remotes import Origin
 from mesh.names import fold
 
 WatchKey = tuple[str, ...]
@@ -23,6 +24,7 @@ SERVICES: WatchKey = ("services",)
 CHECKS: WatchKey = ("checks",)
 INTENTIONS: WatchKey = ("intentions",)
 INTENTION_DEFAULT: WatchKey = ("intention-default",)
+REPLICATION: WatchKey = ("replication",)  # the replication of config entries was started or stopped
 ROOTS: WatchKey = ("roots",)
 VIRTUAL_IPS: WatchKey = ("virtual-ips",)
 AUTOPILOT: WatchKey = ("autopilot",)
@@ -32,6 +34,10 @@ AUDIT: WatchKey = ("audit",)  # `mesh.state.audit` has new findings
 SESSIONS: WatchKey = ("sessions",)
 PREPARED_QUERIES: WatchKey = ("prepared-queries",)
 COORDINATES: WatchKey = ("coordinates",)
+MESH_GATEWAYS: WatchKey = ("mesh-gateways",)
+REMOTE_CLUSTERS: WatchKey = ("remote-clusters",)
+PEERINGS: WatchKey = ("peerings",)
+IMPORTS: WatchKey = ("imports",)  # the names and protocols of imported services
 ACL: WatchKey = ("acl",)  # any ACL object, or the ACL mode
 ACL_RIGHTS: WatchKey = ("acl-rights",)  # changes that can affect an existing token's permissions
 
@@ -54,6 +60,16 @@ def service_key(name: str) -> WatchKey:
 def connect_key(name: str) -> WatchKey:
     """Return the watch key for a service's sidecars and Connect-native instances."""
     return ("connect", fold(name))
+
+
+def imported_key(origin: Origin, service: str) -> WatchKey:
+    """Return the watch key for the instances of a remote cluster's service."""
+    return ("imported", origin.datacenter, origin.peer, fold(service))
+
+
+def peer_key(peer: str) -> WatchKey:
+    """Return the watch key for all services and instances that are imported from a peer."""
+    return ("peer", peer)
 
 
 def kv_key(key: str) -> WatchKey:
@@ -160,6 +176,8 @@ class WatchRegistry:
         self._by_key: dict[WatchKey, dict[int, Registration]] = {}
         self._prefix_lengths: Counter[int] = Counter()
         self._next_number = 1
+        self.on_import: Callable[[str, str], None] = lambda _datacenter, _service: None
+        """Called when a watcher registers for a service of another datacenter."""
 
     def __len__(self) -> int:
         return len(self._registrations)
@@ -182,7 +200,13 @@ class WatchRegistry:
             self._by_key.setdefault(key, {})[registration.number] = registration
             if key[0] == "kv-prefix":
                 self._prefix_lengths[len(key[1])] += 1
+            elif key[0] == "imported" and key[1]:
+                self.on_import(key[1], key[3])
         return registration
+
+    def is_watched(self, key: WatchKey) -> bool:
+        """Return whether any watcher has this watch key."""
+        return key in self._by_key
 
     def notify(self, keys: Iterable[WatchKey]) -> int:
         """Call each callback that watches any of `keys` once, in order of registration. Return how many were called."""

@@ -123,6 +123,8 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/agent/check/update/:id"): {"Status": "passing"},
     ("POST", "/v1/agent/connect/authorize"): {"Target": NAME, "ClientCertURI": "spiffe://a/ns/default/dc/dc1/svc/x"},
     ("PUT", "/v1/agent/token/:type"): {"Token": ""},
+    ("POST", "/v1/peering/token"): {"PeerName": "west"},
+    ("POST", "/v1/peering/establish"): {"PeerName": "east", "PeeringToken": "truncated"},
     ("PUT", "/v1/catalog/register"): {"Node": "other", "Address": "10.0.0.1"},
     ("PUT", "/v1/catalog/deregister"): {"Node": "other"},
     ("PUT", "/v1/coordinate/update"): {"Node": "n1", "Coord": {"Vec": [0] * 8, "Error": 1.5, "Height": 0.00001}},
@@ -145,6 +147,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/snapshot"): b"no archive",
     **{(method, "/v1/operator/keyring"): {"Key": "pUqJrVyVRj5jsiYEkM/tFQ=="} for method in ("POST", "PUT", "DELETE")},
     ("PUT", "/v1/operator/autopilot/configuration"): {},
+    ("PUT", "/v1/operator/replication"): {"Enabled": False},
     ("PUT", "/v1/operator/tls"): {"Required": True},
     ("PUT", "/v1/operator/join-tokens"): {"Role": "client"},
     ("PUT", "/v1/acl/mode"): {"Mode": "deny"},
@@ -152,6 +155,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/acl/role"): {"Name": "y"},
 }
 QUERIES = {
+    ("GET", "/v1/internal/ui/exported-services"): "peer=west",
     ("PUT", "/v1/agent/maintenance"): "enable=false",
     ("PUT", "/v1/agent/service/maintenance/:id"): "enable=false",
     ("GET", "/v1/connect/intentions/exact"): "source=x&destination=x",

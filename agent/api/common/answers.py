@@ -54,6 +54,7 @@ class Node(TypedDict):
     Datacenter: str
     TaggedAddresses: dict[str, str]
     Meta: dict[str, str]
+    PeerName: NotRequired[str]
     Locality: NotRequired[Locality]
     CreateIndex: int
     ModifyIndex: int
@@ -102,6 +103,7 @@ class Upstream(TypedDict):
     DestinationType: NotRequired[str]
     DestinationName: str
     DestinationPort: NotRequired[str]
+    DestinationPeer: NotRequired[str]
     Datacenter: str
     LocalBindAddress: NotRequired[str]
     LocalBindPort: NotRequired[int]
@@ -174,6 +176,7 @@ class CatalogService(TypedDict):
     ServiceLocality: Locality | None
     ServiceProxy: Proxy
     ServiceConnect: Connect
+    PeerName: NotRequired[str]
     CreateIndex: int
     ModifyIndex: int
 
@@ -244,6 +247,7 @@ class HealthCheck(TypedDict):
     Interval: str
     Timeout: str
     ExposedPort: int
+    PeerName: NotRequired[str]
     Definition: CheckDefinition
     CreateIndex: int
     ModifyIndex: int
@@ -401,6 +405,7 @@ class Intention(TypedDict):
     SourceName: str
     DestinationNS: str
     DestinationName: str
+    SourcePeer: NotRequired[str]
     SourceType: str
     Action: NotRequired[Literal["allow", "deny"]]
     Permissions: NotRequired[list[dict[str, object]]]

@@ -183,7 +183,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/discovery-chain/:service"): _here("service", "read", ":service"),
     ("POST", "/v1/discovery-chain/:service"): _here("service", "read", ":service"),
     ("GET", "/v1/exported-services"): _here("mesh", "read"),
-    ("GET", "/v1/imported-services"): ANYBODY,  # always empty
+    ("GET", "/v1/imported-services"): _rows("mesh"),
     ("PUT", "/v1/resources"): _here("mesh", "write"),
     ("DELETE", "/v1/resources"): _here("mesh", "write"),
     ("GET", "/v1/resources"): _rows("mesh"),
@@ -200,6 +200,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("PUT", "/v1/connect/ca/configuration"): _servers("operator", "write"),
     ("PUT", "/v1/internal/service-virtual-ip"): _servers("mesh", "write"),
     ("GET", "/v1/mesh/overview"): _INSTANCES,
+    ("GET", "/v1/mesh/remote-clusters"): _here("mesh", "read"),
     ("GET", "/v1/mesh/egress"): _handler("service", "read", "less"),
     ("GET", "/v1/mesh/traffic"): _handler("service", "read", "less"),
     ("GET", "/v1/mesh/history"): _handler("service", "read", "less"),
@@ -209,7 +210,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/internal/ui/service-topology/:service"): _here("service", "read", ":service"),
     ("GET", "/v1/internal/ui/gateway-services-nodes/:gateway"): _here("service", "read", ":gateway"),
     ("GET", "/v1/internal/ui/gateway-intentions/:gateway"): _here("service", "read", ":gateway"),
-    ("GET", "/v1/internal/ui/exported-services"): ANYBODY,
+    ("GET", "/v1/internal/ui/exported-services"): _rows("peering"),
     ("GET", "/v1/internal/ui/catalog-overview"): _here("operator", "read"),
     ("GET", "/v1/internal/ui/metrics-proxy/:path"): ANYBODY,  # not supported
     ("GET", "/v1/internal/federation-states"): ANYBODY,
@@ -231,6 +232,10 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/operator/autopilot/state"): _servers("operator", "read"),
     ("GET", "/v1/operator/backups"): _servers("operator", "read"),
     ("GET", "/v1/operator/overload"): _servers("operator", "read"),
+    ("GET", "/v1/operator/replication"): _servers("operator", "read"),
+    ("PUT", "/v1/operator/replication"): Permission(
+        (Need("operator", "write"), Need("mesh", "write"), Need("intention", "write", ALL))
+    ),
     ("GET", "/v1/operator/tls"): _servers("operator", "read"),
     ("PUT", "/v1/operator/tls"): _servers("operator", "write"),
     ("PUT", "/v1/operator/tls/rotate"): _servers("operator", "write"),
@@ -240,11 +245,11 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("DELETE", "/v1/operator/join-tokens/:id"): _servers("operator", "write"),
     ("GET", "/v1/operator/usage"): _here("operator", "read"),
     ("GET", "/v1/operator/utilization"): ANYBODY,  # not supported
-    ("POST", "/v1/peering/token"): ANYBODY,  # peering is not supported
-    ("POST", "/v1/peering/establish"): ANYBODY,
-    ("GET", "/v1/peering/:name"): ANYBODY,
-    ("DELETE", "/v1/peering/:name"): ANYBODY,
-    ("GET", "/v1/peerings"): ANYBODY,
+    ("POST", "/v1/peering/token"): _servers("peering", "write"),
+    ("POST", "/v1/peering/establish"): _servers("peering", "write"),
+    ("GET", "/v1/peering/:name"): _servers("peering", "read"),
+    ("DELETE", "/v1/peering/:name"): _servers("peering", "write"),
+    ("GET", "/v1/peerings"): _servers("peering", "read"),
     # ACLs
     ("GET", "/v1/acl/usage"): _servers("acl", "read"),
     ("PUT", "/v1/acl/bootstrap"): ANYBODY,  # works only once

@@ -27,7 +27,8 @@ from agent.system.runtime import Runtime
 from mesh.authz import authorize
 from mesh.errors import InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
-from mesh.model.intention import Intention, IntentionAction
+from mesh.model.destinations import intention_name_problem
+from mesh.model.intention import Intention, IntentionAction, split_source
 from mesh.model.query import GetConfigEntry, GetIntention, ListIntentions, MatchIntentions, ReadOptions
 from mesh.names import fold
 from mesh.state.validation import require_intention
@@ -226,7 +227,7 @@ class IntentionsApi(StateFamily):
         intention_id = self._runtime.new_uuid()
         intention = self._intention(fields, source, destination, intention_id)
         existing = await self._backend(request).read(GetIntention(source, destination), ReadOptions())
-        if existing.value is not None:
+        if existing.value is not None and not existing.value.is_replicated:
             raise _duplicate(source, destination)
         await self._upsert(request, intention)
         return json_response({"ID": intention_id})
@@ -280,8 +281,10 @@ class IntentionsApi(StateFamily):
         for name in ("SourceNS", "DestinationNS", "SourcePartition", "DestinationPartition"):
             _require_default(fields.text(name), name)
         for name in ("SourcePeer", "SourceSamenessGroup"):
-            if fields.text(name):
+            if fields.text(name) or split_source(source)[0]:
                 raise Refused(f"{name} field is not supported on this endpoint. Use config entries instead")
+        if problem := intention_name_problem(source) or intention_name_problem(destination):
+            raise Refused(problem)
         if fields.mapping("JWT"):
             raise InvalidRequest("the JWT field of an intention is not supported")
         if fields.text("SourceType") not in ("", "consul"):
@@ -318,8 +321,10 @@ def _local_name(text: str, what: str, parameter: str) -> str:
     """Return the service name from a string of the form `name`, `namespace/name` or `partition/namespace/name`.
 
     Raise Refused if the string has more parts, or names a namespace or partition other than `default`. The arguments
-    `what` and `parameter` are only used to label the input in these error messages.
+    `what` and `parameter` label the input in these error messages. A source may also be `peer:PEER/name`.
     """
+    if split_source(text)[0] and parameter == "source":
+        return text
     *tenancy, name = text.split("/")
     if len(tenancy) > 2:
         raise Refused(f"{parameter} \"{text}\" is invalid: input can contain at most two '/'")

@@ -14,7 +14,9 @@ from agent.analysis.changes import TrafficChange, traffic_changes
 from agent.analysis.explanation import Destination, ExplainedRequest, GatherTowards, explain
 from agent.analysis.findings import Finding, analyse
 from agent.analysis.gateway_state import GatewayReader
+from agent.analysis.inbound_explanation import explain_inbound
 from agent.analysis.policy_findings import DEFAULTS_KINDS, PolicyChecks
+from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import LocalResponse
 from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
 from agent.analysis.undefined_subsets import undefined_subsets
@@ -34,8 +36,9 @@ from mesh.errors import ConfigError, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import is_local, split_label
 from mesh.model.networks import canonical_address
-from mesh.model.ownership import owner_of, require_owner
+from mesh.model.ownership import owner_of, require_local, require_owner
 from mesh.model.private_keys import same_contents
 from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
 from mesh.names import fold
@@ -76,6 +79,7 @@ class StoredResource(TypedDict):
     Name: str
     Source: str
     Owner: NotRequired[str]
+    Replicated: NotRequired[bool]
     Notes: list[str]
     CreateIndex: int
     ModifyIndex: int
@@ -120,6 +124,8 @@ class RequestExplanation(TypedDict):
     Reason: str
     Responses: tuple[LocalResponse, ...]
     Problems: tuple[str, ...]
+    Service: str
+    RemotePaths: tuple[RemotePath, ...]
 
 
 class ResourcesApi(StateFamily):
@@ -305,7 +311,9 @@ class ResourcesApi(StateFamily):
             raise InvalidRequest(_told([str(fault) for fault in reading.faults]))
         current = await self._current(request, reading.accepted)
         there = [accepted.entry for accepted in reading.accepted if _key(accepted.entry) in current]
-        if not await self._remove(request, there, cas_index, dry_run=request.params.flag("dry-run")):
+        if not await self._remove(
+            request, [current[one.key] for one in there], cas_index, dry_run=request.params.flag("dry-run")
+        ):
             return json_response(value=False)
         answer: AppliedResources = {
             "Resources": [
@@ -332,16 +340,19 @@ class ResourcesApi(StateFamily):
             raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
         backend, proposed = self._backend(request), await _proposed(request.body)
         asked = ExplainedRequest(source, destination, method, path, headers, port, params.get("sni") or "", url, client)
-        explainer = partial(explain, backend)
+        explainer = partial(explain, backend, gather=self._gather)
+        name, origin = split_label(source)
         if url:
-            explainer = partial(explain_url, backend, await self._gateways.read(backend, ReadOptions(), proposed))
-        found = await explainer(
-            asked,
-            proposed,
-            datacenter=self._datacenter,
-            default_allow=await is_allowed_by_default(self._default_allow),
-            gather=self._gather,
-        )
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            explainer = partial(explain_url, backend, state, gather=self._gather)
+        elif origin.datacenter == self._datacenter:
+            asked = replace(asked, caller=name)
+        elif origin:
+            explainer = partial(explain_inbound, backend)
+        elif not is_local(source):
+            raise InvalidRequest(f"{source!r} is not a caller; write web, web@dc2 or web@peer=east")
+        default_allow = await is_allowed_by_default(self._default_allow)
+        found = await explainer(asked, proposed, datacenter=self._datacenter, default_allow=default_allow)
         skipped: list[PassedRule] = [{"Rule": one.rule, "Why": list(one.why)} for one in found.passed]
         answer: RequestExplanation = {
             "Caller": found.caller or source,
@@ -364,6 +375,8 @@ class ResourcesApi(StateFamily):
             "Reason": found.admission.reason,
             "Responses": found.responses,
             "Problems": found.problems,
+            "Service": found.service or destination,
+            "RemotePaths": found.remote_paths,
         }
         return json_response(answer)
 
@@ -391,12 +404,17 @@ class ResourcesApi(StateFamily):
         return json_response(value=await self._remove(request, [entry], cas_index, dry_run=False))
 
     async def _remove(
-        self, request: ApiRequest, entries: Iterable[ConfigEntry], cas_index: int | None, *, dry_run: bool
+        self, request: ApiRequest, entries: Sequence[ConfigEntry], cas_index: int | None, *, dry_run: bool
     ) -> bool:
         """Delete the config entries in one write, and return True. If `dry_run` is true, only validate the deletion.
 
         If `cas_index` is given and differs from an entry's ModifyIndex, delete nothing and return False.
         """
+        try:
+            for entry in entries:
+                require_local(entry)
+        except Refused as error:
+            raise InvalidRequest(str(error)) from None
         deleted = tuple((entry.kind, entry.name) for entry in entries)
         await check_apply(self._agents_own, (), deleted, datacenter=self._datacenter)
         if not deleted or dry_run:
@@ -473,7 +491,7 @@ def _change(entry: ConfigEntry, current: Mapping[tuple[str, str], ConfigEntry]) 
     require_stored_key(entry, former)
     if former is None:
         return "created"
-    return "unchanged" if same_contents(entry, former) else "changed"
+    return "unchanged" if same_contents(entry, former) and not former.is_replicated else "changed"
 
 
 def _written(changes: Iterable[tuple[Accepted, Change]]) -> tuple[ConfigEntry, ...]:
@@ -544,4 +562,6 @@ def _stored(entry: ConfigEntry, document: Document, effects: Iterable[str]) -> S
     }
     if owner := owner_of(entry):
         shape["Owner"] = owner
+    if entry.is_replicated:
+        shape["Replicated"] = True
     return shape

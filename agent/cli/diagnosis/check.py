@@ -16,6 +16,8 @@ from agent.cli.diagnosis import (
     connection_findings,
     findings,
     host_findings,
+    remote_findings,
+    replication_findings,
     server_findings,
     setting_findings,
     traffic_findings,
@@ -25,6 +27,7 @@ from agent.cli.diagnosis.findings import Finding, Level
 from agent.cli.diagnosis.policy_findings import Analyzed, of_policies
 from agent.cli.observability.signals_view import Level as Style
 from agent.cli.observability.signals_view import Traffic, styled
+from agent.gossip.security_tags import PRIMARY_TAG
 from mesh.model.summary import EXTERNAL_SOURCE
 
 _GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services")
@@ -131,6 +134,8 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     leader = queries.leader()
     yield from connection_findings.of_connection(own, members, leader)
     yield from of_members
+    wan_members = queries.optional("/v1/agent/members", tuple[findings.Member, ...], wan="1")
+    yield from connection_findings.of_datacenter_name(members, wan_members or ())
     if not leader:
         # Every further query would block until a leader is elected.
         text = "access control, certificates and services cannot be checked without a leader"
@@ -139,6 +144,8 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     if own and connection_findings.has_subscriptions(own, members):
         yield from _of_subscriptions(queries)
     yield from _of_servers(queries)
+    yield from _of_remote_clusters(queries)
+    yield from _of_replication(queries, members)
     yield from _of_access(queries, own)
     yield from queries.evaluate("access", "/v1/resources/analysis", tuple[Analyzed, ...], of_policies, "POST")
     look = partial(findings.of_roots, now=datetime.now(UTC))
@@ -176,6 +183,21 @@ def _of_servers(queries: Queries) -> Iterator[Finding]:
     yield from queries.evaluate("cluster", "/v1/operator/overload", shape, server_findings.of_overload)
 
 
+def _of_remote_clusters(queries: Queries) -> Iterator[Finding]:
+    """Check other datacenters and peers. A query that fails is not reported: older agents and servers have neither."""
+    clusters = queries.optional("/v1/mesh/remote-clusters", tuple[remote_findings.RemoteCluster, ...])
+    peerings = queries.optional("/v1/peerings", tuple[remote_findings.Peering, ...])
+    return remote_findings.of_remote_clusters(clusters or (), peerings or ())
+
+
+def _of_replication(queries: Queries, members: Sequence[findings.Member]) -> Iterator[Finding]:
+    """Check replication. Only a known secondary reports a failed query, because older servers reject it."""
+    shape, look = replication_findings.EntryReplication, replication_findings.of_entry_replication
+    is_secondary = any(PRIMARY_TAG in one.tags for one in members)
+    found = queries.evaluate("cluster", "/v1/operator/replication", shape, look)
+    return (one for one in found if is_secondary or one.level != "unknown")
+
+
 def _of_access(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
     """Yield findings about server health, agent certificates, ACLs and the default intention policy.
 
@@ -184,6 +206,9 @@ def _of_access(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
     config = own.debug_config if own else {}
     look = partial(findings.of_servers, is_for_trying=bool(config.get("DevMode")))
     yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", findings.Health, look)
+    members = queries.cached("/v1/agent/members", tuple) or ()
+    if health := queries.cached("/v1/operator/autopilot/health", findings.Health):
+        yield from server_findings.of_raft_membership(health, members)
     if config.get("DevMode"):
         yield Finding("access", "everybody", "well", "access is unrestricted, as expected with -dev")
         return
@@ -194,7 +219,6 @@ def _of_access(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
     if config.get("ACLsEnabled"):
         yield from queries.evaluate("access", "/v1/acl/replication", findings.Replication, findings.of_replication)
         yield from _of_auth_methods(queries)
-    members = queries.cached("/v1/agent/members", tuple) or ()
     yield from setting_findings.of_server_settings(members)
     if own:
         yield findings.of_calls(own)
@@ -222,7 +246,7 @@ def _of_services(queries: Queries) -> Iterator[Finding]:
 
     def look(traffic: Traffic) -> Iterator[Finding]:
         yield from findings.of_silent(traffic, overview)
-        yield from traffic_findings.of_traffic(traffic, overview, analysis, queries.sample)
+        yield from traffic_findings.of_traffic(traffic, overview, analysis, queries.sample, queries.failing_hop)
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
 

@@ -18,6 +18,7 @@ _LEVELS: Final[Mapping[str, Level]] = {
     "protocol-assumed": "warning",
     "unknown-principal": "warning",
     "no-intention": "warning",
+    "not-exported": "warning",
     "no-rules": "warning",
     "dry-run-enforced": "warning",
     "namespace-ignored": "warning",
@@ -45,3 +46,5 @@ def of_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
     for one in rows:
         if one.code == "gateway-status":
             yield Finding("gateways", one.subject, "failure", one.text, one.advice)
+        elif one.code == "replication-conflict":
+            yield Finding("services", one.subject, "failure", one.text, one.advice)

@@ -9,8 +9,10 @@ import click
 from agent.cli.common.client import Api, CallFailed, Json, connect, segment
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import counted, print_columns, print_json, print_table
 from agent.cli.common.value_file import read_document, read_value
+from mesh.model.intention import peer_source
 
 _CHECK_FAILED_STATUS = 2  # 1 means denied
 _NONE_STATUS = 2
@@ -86,6 +88,7 @@ def create(
         rules = [rule | _service("Destination", arguments[1])]
     for rule in rules:
         _create(api, rule, replace=replace)
+    note_local_write(api)
     tell_unknown(api, (str(rule.get(name, "")) for rule in rules for name in ("SourceName", "DestinationName")))
 
 
@@ -105,7 +108,11 @@ def _create(api: Api, rule: dict[str, Json], *, replace: bool) -> None:
     if not isinstance(existing, dict):
         api.call("POST", _PATH, body=rule)
     elif not replace:
-        api.fail(f"an intention for {source} => {destination} already exists; use -replace to overwrite it")
+        try:
+            api.attempt("POST", _PATH, body=rule)  # succeeds if the existing one is the primary datacenter's
+        except CallFailed as error:
+            exists = f"an intention for {source} => {destination} already exists; use -replace to overwrite it"
+            api.fail(exists if "duplicate intention" in str(error) else str(error))
     elif existing.get("ID"):
         api.put(f"{_PATH}/{existing['ID']}", body=rule)
     else:
@@ -114,7 +121,12 @@ def _create(api: Api, rule: dict[str, Json], *, replace: bool) -> None:
 
 
 def _line(rule: dict[str, Json]) -> str:
-    return f"{rule['SourceName']} => {rule['DestinationName']} ({_action(rule)})"
+    return f"{_source(rule)} => {rule['DestinationName']} ({_action(rule)})"
+
+
+def _source(rule: dict[str, Json]) -> str:
+    name = str(rule["SourceName"])
+    return peer_source(str(rule["SourcePeer"]), name) if rule.get("SourcePeer") else name
 
 
 def _exact(api: Api, source: str, destination: str) -> Json:
@@ -198,7 +210,7 @@ def list_(*, output_format: str, **_: object) -> None:
         print_json(rules)
     elif rules:
         rows = [
-            [rule.get("ID") or "", rule["SourceName"], _action(rule), rule["DestinationName"], rule["Precedence"]]
+            [rule.get("ID") or "", _source(rule), _action(rule), rule["DestinationName"], rule["Precedence"]]
             for rule in rules
         ]
         print_table(
@@ -224,7 +236,7 @@ def get(*, names: tuple[str, ...], output_format: str, **_: object) -> None:
         print_json(rule)
         return
     meta, permissions = rule.get("Meta"), rule.get("Permissions")
-    lines = {"Source:": rule["SourceName"], "Destination:": rule["DestinationName"], "Action:": rule.get("Action")}
+    lines = {"Source:": _source(rule), "Destination:": rule["DestinationName"], "Action:": rule.get("Action")}
     lines |= {"ID:": rule.get("ID"), "Description:": rule.get("Description")}
     lines |= {f"Meta[{key}]:": value for key, value in sorted(meta.items())} if isinstance(meta, dict) else {}
     lines["Created At:"] = _local_time(rule.get("CreatedAt"))

@@ -11,6 +11,7 @@ import click
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, format_flag, namespaced_api_flags
 from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.manifest_files import read_manifests
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.service_mesh.explanation_view import print_call_explanation, print_url_explanation
@@ -19,6 +20,7 @@ from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.resources import Reading, name_of, read_resources
 from mesh.errors import ConfigError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import is_local
 from mesh.model.ownership import OWNER_KEY
 from mesh.resources.document import document_of
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS, kinds_named
@@ -78,6 +80,7 @@ def apply(*, files: tuple[str, ...], of_namespace: str, warn_only: bool, dry_run
     if isinstance(result, dict) and not dry_run:
         add_statuses(api, _objects(result["Resources"]))
     _tell(result, " (dry run)" if dry_run else "")
+    note_local_write(api)
     resources = (one.entry for one in reading.accepted if one.entry.kind == RESOURCE)
     named = {service for one in resources for service in translate_or_skip(document_of(one)).services}
     tell_unknown(api, sorted(one for one in named if not is_external(one.name)))  # the agent reports undefined hosts
@@ -129,7 +132,7 @@ def get(
         click.echo(_stream(_json_as_yaml(str(row["Source"])) for row in found), nl=False)
     else:
         table = [(str(row["Kind"]), str(row.get("Namespace", "")), str(row["Name"]), _state(row)) for row in found]
-        owners = [str(row.get("Owner", "")) for row in found]
+        owners = [str(row.get("Owner", "primary" if row.get("Replicated") else "")) for row in found]
         if any(owners):
             print_table((*_COLUMNS, "Owner"), [(*row, owner) for row, owner in zip(table, owners, strict=True)])
         else:
@@ -291,9 +294,19 @@ def analyze(*, files: tuple[str, ...], of_namespace: str, output_format: str, **
 @click.command(cls=FreeCommand)
 @click.argument("url", required=False, default="")
 @click.option(
-    "-from", "caller", default="", metavar="SERVICE", help="The calling service, or SERVICE.NAMESPACE, or the gateway."
+    "-from",
+    "caller",
+    default="",
+    metavar="SERVICE",
+    help="The calling service, or SERVICE.NAMESPACE, or the gateway. A remote caller is web@dc2 or web@peer=east.",
 )
-@click.option("-to", "service", default="", metavar="SERVICE", help="The destination service.")
+@click.option(
+    "-to",
+    "service",
+    default="",
+    metavar="SERVICE",
+    help="The destination service: api, api@dc2, api@peer=east or query=NAME.",
+)
 @click.option("-client", default="", metavar="IP", help="With a URL: the address from which the request comes.")
 @click.option("-method", default="GET", show_default=True, help="The request's method.")
 @click.option("-path", default="/", show_default=True, help="The request's path, including the query.")
@@ -343,7 +356,9 @@ def explain(
     print_call_explanation(found, caller, service, files_by_name)
     is_reachable = any(one["Instances"] for one in found["Destinations"])
     unknown = [] if found["Listeners"] else [found.get("Caller", caller)]
-    tell_unknown(api, unknown if is_reachable else [*unknown, service], has_namespaces=True)
+    is_remote = bool(found.get("RemotePaths")) and is_local(caller)  # the hops have described the service
+    names = unknown if is_reachable or is_remote else [*unknown, service]
+    tell_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
 
 
 def _selected(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:

@@ -15,6 +15,7 @@ from agent.dataplane.upstream.dynamic_endpoints import Rejected, Unresolved
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.access_log.connection import LoggedConnection
+from mesh.proxy.failover import spare_attempts
 from mesh.proxy.hashing import xxh64
 from mesh.proxy.liveness import Keepalive
 from mesh.proxy.relay import Relay
@@ -63,6 +64,7 @@ class TcpAccepted(Accepted):
         "_ends_at",
         "_failure",
         "_idle_s",
+        "_is_counted",
         "_relay",
         "_started_at",
         "_tried",
@@ -70,6 +72,9 @@ class TcpAccepted(Accepted):
         "acceptor",
         "decision",
         "flags",
+        "hello_random",
+        "imported",
+        "named_endpoint",
         "server_name",
         "target",
         "termination",
@@ -90,6 +95,10 @@ class TcpAccepted(Accepted):
         self._idle_s = NEVER
         self._ends_at = NEVER  # when it reaches its maximum duration
         self.server_name = ""  # the client's SNI, if a route or the target needs it
+        self.hello_random = b""  # at a mesh gateway, for its `LoopGuard`
+        self.named_endpoint: Endpoint | None = None  # the only one to try, if the SNI names an instance
+        self._is_counted = False
+        self.imported = ""  # the label of the remote service that it is counted for
         self.flags = ""
         self.decision = ""
         self.termination = ""
@@ -131,6 +140,7 @@ class TcpAccepted(Accepted):
         except OSError as error:
             reason = error.strerror or str(error)
             endpoint.connect_failed(reason)
+            endpoint.suspend()
             target.breaker.connections -= 1
             self.reactor.call_soon(lambda: self.far_failed(reason))
             return
@@ -140,6 +150,16 @@ class TcpAccepted(Accepted):
         target.metrics.connections_active += 1
         self._upstream = TcpDialed(self.reactor, sock, endpoint, self)
         self._upstream.begin()
+
+    def count_relay(self) -> None:
+        """Count the connection once: for its target, and for the remote service of the last endpoint that it tried."""
+        if self._is_counted:
+            return
+        self._is_counted = True
+        self.target.metrics.relays += 1
+        if self._tried and self._tried[-1].imported:
+            self.imported = self._tried[-1].imported
+            self.target.metrics.of_imported(self.imported).relays += 1
 
     def _resolved(self) -> None:
         if not self.closed:
@@ -151,12 +171,17 @@ class TcpAccepted(Accepted):
 
     def choose(self) -> Endpoint | None:
         """Return the endpoint for the next attempt, or None if no attempt is left."""
-        if len(self._tried) >= CONNECT_ATTEMPTS_MAX:
+        spare = spare_attempts(len(self.target.balancer.levels)) if self.target.fails_over else 0
+        if len(self._tried) >= CONNECT_ATTEMPTS_MAX + spare:
             return None
+        if self.named_endpoint is not None:
+            return None if self._tried else self.named_endpoint
         dynamic = self.target.dynamic
         if dynamic is not None:
             return None if self._tried else dynamic.choose(self.server_name, self.sock)
         source_hash = xxh64(self.peer.encode()) if self.target.hashes_source_ip else None
+        if self.target.fails_over:
+            return self.target.fail_over(source_hash, self._tried)
         return self.target.balancer.choose(self.reactor.now, source_hash, self._tried)
 
     def far_connecting(self, sock: socket.socket) -> None:
@@ -164,6 +189,7 @@ class TcpAccepted(Accepted):
 
     def far_ready(self, far: "TcpDialed") -> None:
         """Start to relay, because the upstream side is connected and verified."""
+        self.count_relay()
         relay = Relay(self, far)
         self._relay = relay
         far.relay = relay
@@ -249,7 +275,7 @@ class TcpAccepted(Accepted):
             decision=self.decision,
             bytes_received=relay.bytes_in if relay is not None else 0,
             bytes_sent=relay.bytes_out if relay is not None else 0,
-            hosts_tried=tuple(endpoint.host for endpoint in self._tried),
+            hosts_tried=tuple(endpoint.place for endpoint in self._tried),
             target_name=self.target.name,
             upstream_failure=self._failure,
         )

@@ -34,6 +34,7 @@ from agent.rpc.calls import (
     encode_result,
 )
 from agent.rpc.credential_calls import PrivateKeyCall
+from agent.rpc.import_calls import WantImportsCall
 from agent.rpc.read_answer import Part
 from agent.rpc.reads import encode_read
 from agent.rpc.result_parts import ResultReceiver, ResultSender, not_held
@@ -59,7 +60,7 @@ from mesh.acl.commands import writer_of
 from mesh.acl.rights import ALL_RIGHTS, Rights, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter, UnknownToken
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
-from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions
+from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions, ReadPeer
 
 # Timeout for relaying to another datacenter. It is generous, because the caller's own timeout cancels the call.
 ELSEWHERE_S = WAIT_S_MAX * (1 + WAIT_JITTER_SHARE) + 2 * RPC_TIMEOUT_S
@@ -71,7 +72,15 @@ TOKENS_MAX = 4096  # size of the cache of per-token backends
 KNOWN_S = 0.1  # time for which cached permissions skip the token expiry check
 _Known: TypeAlias = tuple[int, float, Rights] | None  # (ACL index, valid until, permissions)
 
-_LOCAL_ONLY = (ElsewhereCall, BootstrapCall, EdgesPollCall, SignLeafCall, ConfigureCaCall, PrivateKeyCall)
+_LOCAL_ONLY = (
+    ElsewhereCall,
+    BootstrapCall,
+    EdgesPollCall,
+    SignLeafCall,
+    ConfigureCaCall,
+    PrivateKeyCall,
+    WantImportsCall,
+)
 
 CallT = TypeVar("CallT", bound=Call[Any])
 
@@ -368,7 +377,8 @@ class ServerBackend(AskingBackend):
         change, because the calling agent may run an older version or be in another datacenter.
         """
         query = cast(Asks[object], call.query)  # the result type varies by query, and is only passed through here
-        speaker = self._guard.of_prepared(call.asker) if isinstance(query, ListServiceHealth) else call.asker
+        is_health = isinstance(query.query if isinstance(query, ReadPeer) else query, ListServiceHealth)
+        speaker = self._guard.of_prepared(call.asker) if is_health else call.asker
 
         async def read(wait_s: float) -> bytes:
             options = replace(call.options, wait_s=wait_s)

@@ -10,8 +10,9 @@ from agent.cli.diagnosis import connection_findings, findings
 from agent.cli.diagnosis.check import ranked
 from agent.cli.diagnosis.check_queries import Queries
 from agent.cli.diagnosis.connection_findings import Gauge, Metrics, has_subscriptions, of_connection
-from agent.cli.diagnosis.findings import Finding, Health, Member, Overview, Own, Service
+from agent.cli.diagnosis.findings import Finding, Health, Member, Overview, Own, Server, Service
 from agent.cli.diagnosis.policy_findings import Analyzed
+from agent.cli.diagnosis.server_findings import of_raft_membership
 from agent.cli.diagnosis.traffic_findings import Call, of_traffic
 from agent.cli.observability.signals_view import EdgeRow, Silent, Traffic
 
@@ -158,6 +159,15 @@ def test_failing_calls_that_another_finding_explains_are_not_repeated():
     assert diagnosed(edge("web", "ill", 100), edge("web", "api", 100), silent=(Silent("api", "n1", ":80"),)) == []
 
 
+def test_a_live_server_that_is_not_in_raft_is_named():
+    health = Health(0, (Server("s1", healthy=True, voter=True, serf_status="alive"),))
+    members = [CLIENT, server("s1"), server("s3", FAILED)]
+    assert not list(of_raft_membership(health, members))
+    (found,) = of_raft_membership(health, [*members, server("s2")])
+    assert found.level == "warning"
+    assert found.text == "s2: running as a server, but the leader has not added it to Raft"
+
+
 def test_failures_precede_faults_and_faults_precede_advice():
     order = [
         Finding("cluster", "leader", "failure", ""),
@@ -244,3 +254,16 @@ def test_a_token_that_only_the_agent_knows_limits_the_checks_without_a_failure()
 def test_a_service_that_is_reached_without_a_sidecar_does_not_fail_for_lack_of_one():
     (found,) = diagnosed(edge("web", "plain", failed=100), outbound=[Call("outbound", 500, endpoint="10.0.0.1:80")])
     assert found.text == "100 of 100 calls failed in the last 60 s (from web)"
+
+
+def test_another_cluster_with_this_datacenters_name_is_a_failure():
+    members = [server("s1", dc="dc1", cid="a"), CLIENT]
+    harmless = [
+        server("s1.dc1", dc="dc1", cid="a"),
+        server("new.dc1", dc="dc1"),
+        server("former.dc1", FAILED, dc="dc1", cid="b"),
+        server("s1.dc2", dc="dc2", cid="c"),
+    ]
+    assert not list(connection_findings.of_datacenter_name(members, harmless))
+    (found,) = connection_findings.of_datacenter_name(members, [*harmless, server("other.dc1", dc="dc1", cid="b")])
+    assert (found.level, found.text.rpartition(": ")[2]) == ("failure", "other.dc1")
