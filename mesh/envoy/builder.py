@@ -1,0 +1,46 @@
+"""The collection of one proxy's resources while they are rendered."""
+
+from mesh.envoy.options import Options
+from mesh.envoy.resources import Approximation, Json, Resources
+from mesh.proxy.sidecar_config import SidecarConfig
+
+
+class Builder:
+    """The inputs of one render, and the resources that it has produced so far, by name."""
+
+    def __init__(self, sidecar: SidecarConfig, options: Options, former: Resources | None = None) -> None:
+        self.sidecar = sidecar
+        self.options = options
+        self.former = former or Resources()
+        self.secrets: dict[str, Json] = {}
+        self.clusters: dict[str, Json] = {}
+        self.endpoints: dict[str, Json] = {}
+        self.listeners: dict[str, Json] = {}
+        self.routes: dict[str, Json] = {}
+        self.extensions: dict[str, Json] = {}
+        self.endpoint_inputs: dict[str, object] = {}
+        self.cluster_inputs: dict[str, object] = {}
+        self._approximations: set[Approximation] = set()
+
+    def approximate(self, feature: str, instead: str) -> None:
+        """Report that Envoy lacks a feature of this proxy, and how it behaves instead."""
+        self._approximations.add(Approximation(feature, instead))
+
+    def build(self) -> Resources:
+        """Return the resources. Those that have not changed are the objects of the former render."""
+        former = self.former
+        return Resources(
+            _shared(self.secrets, former.secrets),
+            _shared(self.clusters, former.clusters),
+            _shared(self.endpoints, former.endpoints),
+            _shared(self.listeners, former.listeners),
+            _shared(self.routes, former.routes),
+            _shared(self.extensions, former.extensions),
+            tuple(sorted(self._approximations)),
+            self.endpoint_inputs,
+        )
+
+
+def _shared(now: dict[str, Json], before: dict[str, Json]) -> dict[str, Json]:
+    shared = {name: old if (old := before.get(name)) is one or old == one else one for name, one in now.items()}
+    return before if shared == before else shared

@@ -1,0 +1,40 @@
+"""The JSON form of the protobuf messages that all of Envoy's resources use."""
+
+from typing import Final
+
+from mesh.envoy.resources import TYPE_PREFIX, Json
+
+UINT32_MAX: Final = 2**32 - 1
+ADS: Final[Json] = {"ads": {}, "resource_api_version": "V3"}  # the source of every resource that another one names
+_DURATION_S_MAX: Final = 2**32  # Envoy rejects durations that overflow its nanosecond clock
+
+
+def typed(message: str, fields: Json | None = None) -> Json:
+    """Return an `Any`. `message` is the type's name below `envoy.extensions`."""
+    return {"@type": f"{TYPE_PREFIX}envoy.extensions.{message}", **(fields or {})}
+
+
+def extension(name: str, message: str, fields: Json | None = None) -> Json:
+    """Return a filter, a transport socket or another named extension. `message` is as for `typed`."""
+    return {"name": name, "typed_config": typed(message, fields)}
+
+
+def duration(seconds: float) -> str:
+    """Return a `Duration`. One above 0 is at least 1 ms, because Envoy would round it to 0, which means no limit."""
+    bounded = min(max(seconds, 0.001), _DURATION_S_MAX) if seconds > 0 else 0
+    return f"{bounded:.3f}".rstrip("0").removesuffix(".") + "s"
+
+
+def socket_address(address: str, port: int) -> Json:
+    """Return an `Address`."""
+    return {"socket_address": {"address": address, "port_value": port}}
+
+
+def fraction(percent: float) -> Json:
+    """Return a `FractionalPercent`."""
+    return {"numerator": round(percent * 10_000), "denominator": "MILLION"}
+
+
+def present(**fields: object) -> Json:
+    """Return the fields that are set, leaving out None, 0, False and empty values."""
+    return {name: value for name, value in fields.items() if value}
