@@ -33,6 +33,7 @@ from agent.api.local.connect import AgentConnectApi
 from agent.api.local.drain import callers_gone
 from agent.api.local.maintenance import AgentMaintenanceApi
 from agent.api.local.proxy import AgentProxyApi
+from agent.api.local.proxy_owner import ProxyOwnerApi
 from agent.api.local.proxy_status import ProxyStatusApi
 from agent.api.local.services import AgentServicesApi
 from agent.api.local.streams import AgentStreamsApi
@@ -157,6 +158,7 @@ class Api:
             ).routes(),
             *AgentMaintenanceApi(host.state, written=host.written, callers_gone=partial(callers_gone, host)).routes(),
             *AgentStreamsApi(self._metrics, runtime).routes(),
+            *ProxyOwnerApi(host).routes(),
             *ProxyStatusApi(host).routes(),
             *AgentWorkersApi(host.workers).routes(),
             *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode).routes(),

@@ -10,6 +10,7 @@ from agent.gateways.health import ADOPTING, STARTING, GatewayCheck, Report, serv
 from agent.gateways.source import GatewayHost, Registration, Source, Waiting, Wanted
 from agent.sidecars.delivery import RETRY_S_MAX, Delivery
 from agent.sidecars.departures import INBOUND_S
+from agent.sidecars.divided import DividedPlane
 from agent.sidecars.isolation import Isolation
 from agent.workers.supervisor import WorkerSupervisor
 from mesh.gateways.acme.challenges import confirmation
@@ -25,13 +26,17 @@ PORT_RETRY_S = 1.0
 
 
 class GatewayInstance:
-    """The driver of one gateway's workers. `is_stored` is true if an earlier agent may have left them running."""
+    """The driver of one gateway. `plane` leads to the workers of `supervisor`, or to Envoy.
+
+    `is_stored` is true if an earlier agent may have left the gateway running.
+    """
 
     def __init__(
         self,
         registration: Registration,
         source: Source,
         supervisor: WorkerSupervisor,
+        plane: DividedPlane,
         host: GatewayHost,
         *,
         is_stored: bool,
@@ -41,8 +46,11 @@ class GatewayInstance:
         self._source = source
         self._rendering = host.rendering
         self._supervisor = supervisor
-        self._is_stored = is_stored
-        self._delivery = Delivery(supervisor, host.tracing, host.rng)
+        self._is_stored = is_stored or plane.was_external
+        self._plane = plane
+        self._external = host.external
+        self._may_serve = plane.was_external  # Envoy serves without a stream, but not before its first one
+        self._delivery = Delivery(plane, host.tracing, host.rng)
         self._isolation = Isolation(host.state.tenants, host.acls_enforced)
         self._confined: set[str] = set()  # the proxy IDs that `_isolation` knows
         self._updates = 0  # those that reached the workers; one that waits for a backend is followed by no pause
@@ -57,7 +65,7 @@ class GatewayInstance:
         """Set the gateway's registration. Without one, it serves until its clients have noticed, and then drains."""
         is_leaving = self._ends_at < math.inf
         if registration is None and not is_leaving:
-            self._ends_at = trio.current_time() + (INBOUND_S if self._supervisor.running else 0.0)
+            self._ends_at = trio.current_time() + (INBOUND_S if self._plane.running else 0.0)
             self.changed()
         elif registration is not None and (is_leaving or registration != self.registration or not self.check.exists):
             self.registration, self._ends_at = registration, math.inf
@@ -65,21 +73,30 @@ class GatewayInstance:
 
     async def run(self) -> None:
         """Keep the workers' configuration up to date. Return when a deregistered gateway has closed its ports."""
-        unsubscribe = self._supervisor.subscribe(self._worker_changed)
+        unsubscribes = (
+            self._plane.subscribe(self._worker_changed),
+            self._external.subscribe_status(self._status_changed),
+        )
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._supervisor.run)
                 await self.check.publish(ADOPTING if self._is_stored else STARTING)
                 await self._serve()
+                self._plane.close()
                 await self._supervisor.dismiss()
         finally:
-            unsubscribe()
+            for unsubscribe in unsubscribes:
+                unsubscribe()
             self._confine({})
             self._source.close()
 
     def _worker_changed(self) -> None:
         self._delivery.worker_changed()
         self.changed()
+
+    def _status_changed(self, proxy_id: str) -> None:
+        if proxy_id == self.registration.service.service_id:
+            self.changed()
 
     async def _serve(self) -> None:
         while trio.current_time() < self._ends_at:
@@ -100,7 +117,7 @@ class GatewayInstance:
             return await self._update()
         except Exception:
             _LOG.exception("gateway %s cannot be updated", self.registration.service.service_id)
-        status: CheckStatus = "warning" if self._supervisor.running else "critical"
+        status: CheckStatus = "warning" if self._plane.running else "critical"
         await self.check.publish(Report(status, ("the gateway's configuration is out of date; see the agent's log",)))
         return trio.current_time() + RETRY_S_MAX
 
@@ -108,15 +125,16 @@ class GatewayInstance:
         """Render and send the configuration. Return when to do that again even if nothing changes."""
         delivery = self._delivery
         async with self._rendering:
-            registration, needs_all = self.registration, not (delivery.has_told or self._supervisor.fresh)
+            registration, needs_all = self.registration, not (delivery.has_told or self._plane.fresh)
             wanted = await self._source.render(registration, delivery.accepted, needs_all=needs_all)
         if isinstance(wanted, Waiting):
             if wanted.reason:
-                status: CheckStatus = "warning" if self._supervisor.running else "critical"
+                status: CheckStatus = "warning" if self._plane.running else "critical"
                 await self.check.publish(Report(status, (wanted.reason,)), registration.service)
             return wanted.until
         configs = self._confine(wanted.configs)
         delivery.retry_if_due()
+        self._plane.refresh()
         await delivery.push(configs)
         self._updates += 1
         if delivery.taken:
@@ -142,5 +160,10 @@ class GatewayInstance:
             status = self.check.report.status if self._supervisor.running and not self._supervisor.fresh else "critical"
             return Report(status, tuple(rejected) or ("the gateway's workers are not running; see the agent's log",))
         open_sockets = bound_keys(*delivery.accepted.values()) - closed.keys()
-        report = serving(wanted._replace(warnings=(*rejected, *wanted.warnings)), open_sockets, closed)
+        proxy_id = self.registration.service.service_id
+        warnings = (*rejected, *self._external.problems(proxy_id), *wanted.warnings)
+        report = serving(wanted._replace(warnings=warnings), open_sockets, closed)
+        self._may_serve |= self._external.status(proxy_id).streams > 0
+        if self.registration.is_external and not self._may_serve:
+            return Report("critical", report.problems)
         return report._replace(confirmations=tuple(filter(None, map(confirmation, delivery.accepted.values()))))

@@ -13,6 +13,7 @@ from agent.gateways.mesh_gateway import MeshGatewaySource
 from agent.gateways.source import EdgeSource, GatewayHost, Registration, Source
 from agent.gateways.terminating import TerminatingSource
 from agent.sidecars import Problem
+from agent.sidecars.divided import DividedPlane
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.isolation import MODE_CHECK_S
 from agent.sidecars.registrations import Registrations
@@ -64,7 +65,7 @@ class GatewayManager:
         checks = self._unstarted | {group: instance.check for group, instance in self._instances.items()}
         return tuple(
             Problem(service.service_id, service.service, reason)
-            for group, (service, _) in self._registered.items()
+            for group, (service, *_) in self._registered.items()
             if group in checks
             for reason in checks[group].report.problems
         )
@@ -79,6 +80,7 @@ class GatewayManager:
         host = self._host
         unsubscribes = [
             host.state.subscribe(lambda: self._stale.set()),
+            host.external.owners.subscribe(lambda _service: self._stale.set()),
             host.leaves.subscribe(lambda service, _leaf: self._leaf_changed(service)),
             host.leaves.subscribe_roots(lambda _roots: self._changed(*self._instances)),
             host.credentials.subscribe(lambda _proxy_ids: self._changed(*self._instances)),
@@ -108,7 +110,7 @@ class GatewayManager:
         self._changed(*(group for group, one in self._registered.items() if one.service.kind == MESH_GATEWAY_KIND))
 
     def _leaf_changed(self, service: str) -> None:
-        for group, (gateway, _declaration) in self._registered.items():
+        for group, (gateway, *_) in self._registered.items():
             if gateway.service == service or gateway.kind == TERMINATING_KIND:
                 self._changed(group)
 
@@ -117,7 +119,7 @@ class GatewayManager:
             self._stale = trio.Event()
             self._look_at_services()
             self._cluster.follow_entries(wanted=bool(self._registered))
-            wanted = {group: one for group, one in self._registered.items() if self._runs(group, one.service, stored)}
+            wanted = self._wanted(stored)
             for group, instance in self._instances.items():
                 instance.update(wanted.get(group))
             for group, registration in wanted.items():
@@ -131,6 +133,15 @@ class GatewayManager:
             stored.clear()
             with trio.move_on_after(MODE_CHECK_S if wanted else math.inf):  # nothing reports a change of the ACL mode
                 await self._stale.wait()
+
+    def _wanted(self, stored: Collection[str]) -> dict[str, Registration]:
+        """Return the gateways that this agent configures, for its workers or for Envoy."""
+        wanted = {}
+        for group, one in self._registered.items():
+            is_external = self._host.external.owners.is_external(one.service.service_id)
+            if is_external or self._runs(group, one.service, stored):
+                wanted[group] = one._replace(is_external=is_external)
+        return wanted
 
     def _runs(self, group: str, service: Service, stored: Collection[str]) -> bool:
         """Return whether this agent runs a gateway. A new one waits for `proxy-defaults`, which may forbid that."""
@@ -166,7 +177,14 @@ class GatewayManager:
         self._unstarted.pop(group, None)
         supervisor.tell_unknown_keys(host.key_sets.hurry)
         source = self._source_for(group, registration.service)
-        self._instances[group] = GatewayInstance(registration, source, supervisor, host, is_stored=is_stored)
+        plane = DividedPlane(
+            supervisor,
+            host.external,
+            host.state,
+            with_defaults=lambda service: as_proxy(service, self._cluster.chains.config),
+            serves=lambda service: group_of(service) == group,
+        )
+        self._instances[group] = GatewayInstance(registration, source, supervisor, plane, host, is_stored=is_stored)
         nursery.start_soon(self._run_instance, group, supervisor)
 
     def _source_for(self, group: str, service: Service) -> Source:

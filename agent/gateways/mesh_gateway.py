@@ -24,7 +24,6 @@ from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway import as_proxy
-from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayFacts, MeshGatewayRenderer
 
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
@@ -54,7 +53,7 @@ class MeshGatewaySource:
         service = as_proxy(registration.service, cluster.chains.config)
         self._certificates.assign(self._key, LeafKey(service.service, registration.declaration))
         self._certificates.settle()
-        if not self._follow_own(service) or not is_managed(service):
+        if not self._follow_own(service) or not registration.is_served(service):
             return Waiting()
         await self._follow_services(cluster.value(_SERVICES, ()))
         leaf = self._certificates.leaf(self._key)

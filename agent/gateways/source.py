@@ -17,6 +17,7 @@ from agent.gossip.servers import ServerList
 from agent.jwks.key_sets import KeySets
 from agent.services.local_state import LocalState
 from agent.sidecars.certificates import SidecarCertificates
+from agent.sidecars.external import ExternalProxies
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import MESH_SERVICES, calls_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
@@ -75,6 +76,7 @@ class GatewayHost:
     rng: random.Random
     acls_enforced: Callable[[], bool]
     servers: ServerList
+    external: ExternalProxies
     rendering: trio.Lock = field(default_factory=trio.Lock)  # the gateways share a compiler, which threads use
 
 
@@ -83,6 +85,11 @@ class Registration(NamedTuple):
 
     service: Service
     declaration: Declaration | None
+    is_external: bool = False
+
+    def is_served(self, with_defaults: Service) -> bool:
+        """Return whether the agent configures the gateway. `managed_gateway` concerns only the workers."""
+        return self.is_external or is_managed(with_defaults)
 
 
 class Wanted(NamedTuple):
@@ -157,7 +164,7 @@ class EdgeSource:
         self._certificates.settle()
         service = as_proxy(registration.service, config)
         assert service.proxy is not None
-        if not self._follow_own(service, service.proxy) or not is_managed(service):
+        if not self._follow_own(service, service.proxy) or not registration.is_served(service):
             return Waiting()  # without its policies, the gateway would allow every client
         leaf = self._certificates.leaf(key)
         if leaf is None:
@@ -258,7 +265,7 @@ class EdgeSource:
         return None
 
     def _entitlement(self, registration: Registration) -> Entitlement:
-        host, (service, declaration) = self._host, registration
+        host, service, declaration = self._host, registration.service, registration.declaration
         tenant = host.state.tenants.get(fold(service.service_id))
         if not host.acls_enforced() or (tenant is not None and tenant.grant.writes_all):
             return UNRESTRICTED

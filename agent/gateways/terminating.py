@@ -25,7 +25,6 @@ from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.gateway_port import registered_port_listeners
-from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.terminating import (
     Link,
@@ -70,7 +69,11 @@ class TerminatingSource:
         service = as_proxy(registration.service, config)
         self._certificates.assign(self._key, LeafKey(service.service, registration.declaration))
         self._certificates.settle()
-        if not self._follow_own(service) or not is_managed(service) or host.intention_default.policy is None:
+        if (
+            not self._follow_own(service)
+            or not registration.is_served(service)
+            or host.intention_default.policy is None
+        ):
             return Waiting()
         again = trio.current_time() + REFUSAL_CHECK_S
         leaf = self._certificates.leaf(self._key)

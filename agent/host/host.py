@@ -24,8 +24,11 @@ from agent.jwks.key_sets import KeySets
 from agent.net.addresses import LOOPBACK, has_ipv6
 from agent.netns.client import BrokerClient
 from agent.services.local_state import LocalState, Source
+from agent.services.owners import ProxyOwners
 from agent.services.synchronizer import Synchronizer
 from agent.sidecars import HostFacts, Problem, SidecarManager
+from agent.sidecars.divided import DividedPlane
+from agent.sidecars.external import ExternalProxies
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.tracing import tracing_from_environment
 from agent.state.backends.asking import Datacenter
@@ -41,7 +44,7 @@ from agent.workers.signals import SignalReader
 from agent.workers.views import WorkerViews
 from mesh.errors import ConfigError, MeshError
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
-from mesh.model.catalog import Node
+from mesh.model.catalog import SIDECAR_KIND, Node
 from mesh.proxyconfig.endpoints import locality_of
 
 _LOG = logging.getLogger("mesh.agent")
@@ -126,6 +129,8 @@ class Host:
             agent_ports=_agent_ports(config),
             has_netns_broker=bool(config.netns_broker),
         )
+        self.owners = ProxyOwners(self.state, data_dir)
+        self.external = ExternalProxies(self.owners)
         self._broker = BrokerClient(config.netns_broker) if config.netns_broker else None
         self.leaves = self._make_leaves(backend, data_dir, time)
         self.credentials = self._make_credentials(backend, time)
@@ -155,22 +160,7 @@ class Host:
             backend, runtime.random_source("intentions"), own=config.own_intention_policy, data_dir=config.data_dir
         )
         self._tracing = tracing_from_environment()
-        self.sidecars = SidecarManager(
-            services=self.state,
-            leaves=self.leaves,
-            backend=backend,
-            supervisor=self.supervisor,
-            runtime=runtime,
-            host=_facts(config),
-            tracing=self._tracing,
-            key_sets=self._key_sets,
-            expose_checks=self.checks.expose,
-            intention_default=self.intention_default,
-            isolation=Isolation(self.state.tenants, acls_enforced),
-            usage=self.supervisor.usage,
-            credentials=self.credentials,
-            scoped=not config.server,  # only a subscription stream delivers changes to several scopes together
-        )
+        self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
         self._failed_hosts = FailedHosts(lambda: self.workers.workers)
         self.traffic = TrafficMemory(self.workers)
@@ -194,6 +184,35 @@ class Host:
             cluster_size=cluster_size,
         )
 
+    def _make_sidecars(self, backend: Datacenter, acls_enforced: Callable[[], bool]) -> SidecarManager:
+        plane = DividedPlane(
+            self.supervisor,
+            self.external,
+            self.state,
+            with_defaults=lambda service: self.sidecars.with_defaults(service),
+            serves=lambda service: service.kind == SIDECAR_KIND,
+        )
+        sidecars = SidecarManager(
+            services=self.state,
+            leaves=self.leaves,
+            backend=backend,
+            supervisor=plane,
+            runtime=self._runtime,
+            host=_facts(self._config),
+            tracing=self._tracing,
+            key_sets=self._key_sets,
+            expose_checks=self.checks.expose,
+            intention_default=self.intention_default,
+            isolation=Isolation(self.state.tenants, acls_enforced),
+            usage=self.supervisor.usage,
+            credentials=self.credentials,
+            scoped=not self._config.server,  # only a subscription stream delivers changes to several scopes together
+            external=self.external,
+        )
+        self.state.subscribe(plane.refresh)
+        sidecars.subscribe_defaults(plane.refresh)
+        return sidecars
+
     def _make_gateways(
         self, backend: Datacenter, acls_enforced: Callable[[], bool], servers: ServerList
     ) -> GatewayManager:
@@ -209,6 +228,7 @@ class Host:
             rng=self._runtime.random_source("gateways"),
             acls_enforced=acls_enforced,
             servers=servers,
+            external=self.external,
         )
         return GatewayManager(shared, backend, scoped=not self._config.server)
 
@@ -258,6 +278,10 @@ class Host:
         except MeshError as error:
             raise ConfigError(f"cannot set up this agent's services: {error}") from error
         await self.reload(self._config)
+        try:
+            await self.owners.restore()
+        except MeshError as error:
+            raise ConfigError(f"cannot set up this agent's proxies: {error}") from error
 
     async def reload(self, config: AgentConfig) -> None:
         """Update the services and checks to match the configuration. Existing checks keep their status.
@@ -315,6 +339,7 @@ class Host:
             nursery.start_soon(self._keep_running, "certificates", self.credentials.run)
             nursery.start_soon(self._keep_running, "checks", self.checks.run)
             nursery.start_soon(self._run_synchronizer)
+            nursery.start_soon(self._keep_running, "proxy owners", self.owners.run)
             nursery.start_soon(self._keep_running, "worker supervisor", self.supervisor.run)
             nursery.start_soon(self._keep_running, "default intention policy", self.intention_default.run)
             nursery.start_soon(self._keep_running, "sidecars", self.sidecars.run)

@@ -15,6 +15,7 @@ from mesh.acl.tenants import UNLIMITED, Grant, Tenant
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import Check, CheckDefinition
+from mesh.model.owners import registered_owner
 from mesh.model.reserved import is_server_service
 
 Source = Literal["api", "config"]
@@ -102,8 +103,8 @@ def check_tenant(entry: CheckEntry, service: Tenant | None) -> Tenant | None:
 
 
 def refuse_network_namespace(service: Service) -> None:
-    """Raise InvalidRequest for a sidecar in another network namespace. Only an agent with a broker can serve one."""
-    if service.proxy is not None and service.proxy.network_namespace:
+    """Raise InvalidRequest for a sidecar in another network namespace. Workers need a broker to serve one."""
+    if service.proxy is not None and service.proxy.network_namespace and registered_owner(service) == "worker":
         raise InvalidRequest(
             f"Proxy.Config.network_namespace of {service.service_id} needs the setting netns_broker, "
             "which this agent does not have"

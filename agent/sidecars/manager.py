@@ -25,6 +25,7 @@ from agent.sidecars.chains import Outdated
 from agent.sidecars.data_plane import DataPlane
 from agent.sidecars.delivery import Delivery
 from agent.sidecars.departures import Departures
+from agent.sidecars.external import ExternalProxies
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, registered_sidecar
@@ -84,6 +85,7 @@ class SidecarManager:
         usage: ServiceUsage | None = None,
         scoped: bool = True,
         credentials: Credentials | None = None,
+        external: ExternalProxies | None = None,
     ) -> None:
         """Create the manager.
 
@@ -91,7 +93,8 @@ class SidecarManager:
         given folded IDs through their sidecars, and returns the exposed checks. `intention_default` overrides
         `host.default_allow`. `isolation` keeps sidecars away from other services' ports. With `usage`, transparent
         sidecars in a large mesh load only the services that they use. With `scoped`, only the config entries that
-        sidecars need are watched. `credentials` provides the certificates for TLS origination.
+        sidecars need are watched. `credentials` provides the certificates for TLS origination. `external` has the
+        state of the sidecars that Envoy runs.
         """
         rng = runtime.random_source("sidecars")
         self._services = services
@@ -101,6 +104,7 @@ class SidecarManager:
         self._intention_default = intention_default
         self._expose_checks = expose_checks
         self._usage = usage
+        self._external = external
         self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
         self._cluster = ClusterFacts(
             backend, host.datacenter, rng, on_news=self._heard, on_entries=self._entries_changed, scoped=scoped
@@ -139,6 +143,8 @@ class SidecarManager:
             unsubscribes.append(self._credentials.subscribe(lambda ids: self._changed(ids & self._sidecars.keys())))
         if self._usage is not None:
             unsubscribes.append(self._usage.subscribe(self._usage_changed))
+        if self._external is not None:
+            unsubscribes.append(self._external.owners.subscribe(lambda one: self._usage_changed((one.service_id,))))
         self._delivery.has_told = False
         self._renderer.forget(self._sidecars)
         for table in (self._sidecars, self._by_application, self._exposing, self._wanted):
@@ -178,7 +184,9 @@ class SidecarManager:
         )
 
     def serves(self, proxy_id: str) -> bool:
-        """Return whether a worker serves the sidecar, possibly with the configuration of an earlier agent."""
+        """Return whether its owner serves the sidecar, possibly with the configuration of an earlier agent."""
+        if self._external is not None and self._is_external(proxy_id):
+            return proxy_id in self._delivery.accepted and self._external.status(proxy_id).streams > 0
         if self._delivery.has_told or self._data_plane.fresh:
             return proxy_id in self._delivery.accepted
         service = self._registrations.by_id.get(proxy_id)
@@ -189,6 +197,9 @@ class SidecarManager:
         accepted, taken = self._delivery.accepted.get(proxy_id), self._delivery.taken
         is_blocked = bool(taken) and accepted is not None and not bound_keys(accepted).isdisjoint(taken)
         return self.serves(proxy_id) and not is_blocked and proxy_id not in self._collisions
+
+    def _is_external(self, proxy_id: str) -> bool:
+        return self._external is not None and self._external.owners.is_external(proxy_id)
 
     def _problems_of(self, proxy_id: str) -> Iterator[str]:
         rendered, accepted = self._renderer.last(proxy_id), self._delivery.accepted.get(proxy_id)
@@ -206,6 +217,7 @@ class SidecarManager:
             taken = self._delivery.taken
             for key in sorted(bound_keys(accepted) & taken.keys()):
                 yield f"{taken[key]}; the sidecar's other listeners are not affected"
+        yield from () if self._external is None else self._external.problems(proxy_id)
         yield from self._collisions.get(proxy_id, {}).values()
         yield from self._isolation.problems(proxy_id)
         yield from filter(None, (self._certificates.namespace_problem(proxy_id),))
@@ -282,7 +294,8 @@ class SidecarManager:
         turn = Turn()
         for proxy_id in sorted(self._outdated):
             self._outdated.remove(proxy_id)
-            used = None if self._usage is None else self._usage.of(proxy_id)
+            # Envoy cannot ask for a service at its first use, so it gets all of them.
+            used = None if self._usage is None or self._is_external(proxy_id) else self._usage.of(proxy_id)
             sidecar = registered_sidecar(proxy_id, self._registrations.by_id, self._cluster, self._host, used)
             if sidecar is not None:
                 self._put(proxy_id, sidecar)

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
 from mesh.model.check import CheckDefinition
+from mesh.model.owners import socket_namespace
 from mesh.model.ports import served_ports
 
 Use = Literal["declare", "check", "listen", "forward"]
@@ -87,7 +88,7 @@ def service_uses(service: Service, application: Service | None, is_local: IsLoca
     """Yield the ports that a service registration uses. For a sidecar, `application` is its destination service."""
     if service.kind == SIDECAR_KIND and service.proxy is not None:
         uses = (*_listeners(service, service.proxy, is_local), *_forwards(service.proxy, application, is_local))
-        yield from (inside(service.proxy.network_namespace, use) for use in uses if use.port)
+        yield from (inside(socket_namespace(service), use) for use in uses if use.port)
         return
     for port in declared_ports(service):
         yield port_use("declare", service.address, port, is_local, "Port")._replace(is_declared=True)

@@ -4,6 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.jwt.rules import KeySource
+from mesh.model.owners import socket_namespace
 from mesh.names import service_spiffe_id
 from mesh.proxy.sidecar_config import (
     InboundListener,
@@ -84,7 +85,7 @@ def without_listeners(facts: SidecarFacts, former: SidecarConfig | None, warning
         head_bytes_max=head_bytes_max(proxy.config, "max_request_headers_kb", warnings),
         response_head_bytes_max=head_bytes_max(proxy.config, "max_response_headers_kb", warnings),
         connection_defaults=connection_defaults(proxy.config, warnings),
-        network_namespace=proxy.network_namespace,
+        network_namespace=socket_namespace(facts.service),
         inbound_redirect_port=proxy.inbound_redirect_port,
         remote_bundles=remote_bundles(facts.remotes, facts.host.datacenter, facts.roots, warnings),
     )

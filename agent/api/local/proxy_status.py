@@ -7,6 +7,7 @@ from agent.host.host import Host
 from agent.http.request import ApiRequest, ApiResponse, Route, json_response
 from mesh.gateways.reports import CHECK_NAME
 from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.model.owners import Owner
 
 
 class ProxyStatus(TypedDict):
@@ -14,6 +15,7 @@ class ProxyStatus(TypedDict):
 
     ProxyId: str
     ServiceId: str
+    Owner: Owner
     Serving: bool
     Available: bool
     Problems: list[str]
@@ -44,6 +46,7 @@ class ProxyStatusApi:
             {
                 "ProxyId": one.service_id,
                 "ServiceId": one.proxy.destination_service_id or one.service_id,
+                "Owner": "external" if self._host.owners.is_external(one.service_id) else "worker",
                 "Serving": self._is_serving(one),
                 "Available": self._host.is_announced(one.service_id),
                 "Problems": problems.get(one.service_id, []),

@@ -113,6 +113,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/agent/proxy/status"): _here("agent", "read", AGENT),
     ("GET", "/v1/agent/proxy/workers"): _here("agent", "read", AGENT),
     ("GET", "/v1/agent/proxy/tap"): _here("agent", "write", AGENT),  # exposes other callers' requests
+    ("PUT", "/v1/agent/proxy/owner/:id"): _handler("service", "write"),
     ("PUT", "/v1/agent/proxy/replace-workers"): _here("agent", "write", AGENT),
     ("PUT", "/v1/event/fire/:name"): _here("event", "write", ":name"),
     ("GET", "/v1/event/list"): _handler("event", "read", "less"),

@@ -1,0 +1,46 @@
+"""/v1/agent/proxy/owner: moves a proxy between the workers and an external process. Not in Consul."""
+
+from collections.abc import Sequence
+from typing import cast
+
+import trio
+
+from agent.host.host import Host
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, empty_response
+from agent.parsing.strict_json import Fields
+from mesh.errors import InvalidRequest
+from mesh.model.owners import OWNERS, Owner
+
+MOVE_TIMEOUT_S = 5.0  # without a leader, the proxy has no configuration yet and moves later
+_FIELDS = ("Owner",)
+
+
+class ProxyOwnerApi:
+    """The endpoint behind `mesh connect envoy`."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route(
+                "PUT",
+                "/v1/agent/proxy/owner/:id",
+                self._assign,
+                body=_FIELDS,
+                summary="Take a sidecar or gateway over from the workers, or give it back",
+                others=(NOT_FOUND,),
+            ),
+        )
+
+    async def _assign(self, request: ApiRequest) -> ApiResponse:
+        """Set the owner, and respond once the former owner has been told to close the proxy's ports."""
+        owner = Fields(request.json(), _FIELDS, snake=False).text("Owner")
+        if owner not in OWNERS:
+            raise InvalidRequest(f"Invalid Owner {owner!r}: use {' or '.join(OWNERS)}")
+        await self._host.owners.assign(request.captures["id"], cast(Owner, owner), request.rights, request.token)
+        service = self._host.state.service(request.captures["id"])
+        if service is not None:
+            with trio.move_on_after(MOVE_TIMEOUT_S):
+                await self._host.external.wait_for_owner(service.service_id)
+        return empty_response()

@@ -1,0 +1,100 @@
+"""The configurations of this agent's external proxies, where the xDS server finds them.
+
+This module is part of every agent, so it must import neither the xDS server nor Envoy's renderer.
+"""
+
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+import trio
+
+from agent.services.owners import ProxyOwners
+from agent.system.subscribers import Subscribers
+from mesh.model.catalog import Proxy
+from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+
+NOT_CONNECTED = "the proxy is external, and no Envoy is connected for it; start one with `mesh connect envoy`"
+
+
+class ExternalProxy(NamedTuple):
+    """The configuration of one external proxy.
+
+    `proxy` is its registration with the defaults from config entries. `settings` has no sidecars.
+    """
+
+    sidecar: SidecarConfig
+    proxy: Proxy
+    settings: WorkerConfig
+
+
+class ExternalStatus(NamedTuple):
+    """The number of a proxy's open xDS streams, and the problems that they have reported."""
+
+    streams: int = 0
+    problems: tuple[str, ...] = ()
+
+
+class ExternalProxies:
+    """The latest configuration and status of each external sidecar and gateway, by proxy ID."""
+
+    def __init__(self, owners: ProxyOwners) -> None:
+        self.owners = owners
+        self.ports = (-1, -1)  # on which the xDS server listens: plaintext and TLS
+        self._proxies: dict[str, ExternalProxy] = {}
+        self._statuses: dict[str, ExternalStatus] = {}
+        self._subscribers = Subscribers[[str]]()
+        self._status_subscribers = Subscribers[[str]]()
+
+    @property
+    def ids(self) -> Collection[str]:
+        """The IDs of the proxies that have a configuration."""
+        return self._proxies.keys()
+
+    def get(self, proxy_id: str) -> ExternalProxy | None:
+        """Return the proxy's configuration, or None if it is not external or has not been rendered yet."""
+        return self._proxies.get(proxy_id)
+
+    def put(self, proxy_id: str, proxy: ExternalProxy | None) -> None:
+        """Replace or remove a configuration, and notify the subscribers."""
+        if proxy is None:
+            del self._proxies[proxy_id]
+        else:
+            self._proxies[proxy_id] = proxy
+        self._subscribers.tell(proxy_id)
+
+    def subscribe(self, callback: Callable[[str], None]) -> Callable[[], None]:
+        """Register a callback for the ID of each changed configuration. Return a function that removes it."""
+        return self._subscribers.add(callback)
+
+    async def wait_for_owner(self, proxy_id: str) -> None:
+        """Wait until the proxy has a configuration here if it is external, and none otherwise."""
+        changed = trio.Event()
+        unsubscribe = self.subscribe(lambda _proxy_id: changed.set())
+        try:
+            while (proxy_id in self._proxies) != self.owners.is_external(proxy_id):
+                await changed.wait()
+                changed = trio.Event()
+        finally:
+            unsubscribe()
+
+    def status(self, proxy_id: str) -> ExternalStatus:
+        return self._statuses.get(proxy_id, ExternalStatus())
+
+    def set_status(self, proxy_id: str, status: ExternalStatus) -> None:
+        """Record the state of a proxy's streams, and notify the subscribers if it has changed."""
+        former = self._statuses.pop(proxy_id, ExternalStatus())
+        if status != ExternalStatus():
+            self._statuses[proxy_id] = status
+        if status != former:
+            self._status_subscribers.tell(proxy_id)
+
+    def subscribe_status(self, callback: Callable[[str], None]) -> Callable[[], None]:
+        """Register a callback for the ID of each proxy whose status changes. Return a function that removes it."""
+        return self._status_subscribers.add(callback)
+
+    def problems(self, proxy_id: str) -> tuple[str, ...]:
+        """Return the problems that a proxy's Envoy has, or none if the workers run the proxy."""
+        if not self.owners.is_external(proxy_id):
+            return ()
+        status = self.status(proxy_id)
+        return status.problems if status.streams else (NOT_CONNECTED, *status.problems)

@@ -1,0 +1,38 @@
+"""The owner of a proxy: the agent's workers, or an external process such as Envoy.
+
+The owner is a key of the opaque configuration, so that the catalog and stored registrations need no new format.
+"""
+
+from typing import Final, Literal, get_args
+
+from mesh.model.catalog import Service
+from mesh.model.summary import EXTERNAL_SOURCE
+
+Owner = Literal["worker", "external"]
+OWNERS: Final[tuple[Owner, ...]] = get_args(Owner)
+OWNER: Final = "owner"  # a key of `Proxy.config` that only a registration can set
+_NOMAD_ID_PREFIX: Final = "_nomad-task-"  # a sidecar with its own `meta` does not inherit `external-source`
+
+
+def _is_from_nomad(service: Service) -> bool:
+    return service.meta.get(EXTERNAL_SOURCE) == "nomad" or service.service_id.startswith(_NOMAD_ID_PREFIX)
+
+
+def registered_owner(service: Service) -> Owner:
+    """Return the owner that a registration specifies or implies. Nomad starts its own Envoy for each proxy."""
+    if service.proxy is None:
+        return "worker"
+    given = service.proxy.config.get(OWNER)
+    return "external" if given == "external" or (given != "worker" and _is_from_nomad(service)) else "worker"
+
+
+def socket_namespace(service: Service) -> str:
+    """Return the name of the network namespace in which a proxy listens, or "" for that of the agent.
+
+    Nomad gives each allocation a namespace, so all its jobs can use the same ports. The agent never enters those
+    namespaces, and the name serves only to keep the ports apart.
+    """
+    if service.proxy is None:
+        return ""
+    is_allocation = _is_from_nomad(service) and registered_owner(service) == "external"
+    return service.proxy.network_namespace or (f"nomad:{service.service_id}" if is_allocation else "")
