@@ -158,7 +158,7 @@ class Route:
         return None if self._answer is None else self._answer(head)
 
 
-def _normalized(match: RouteMatch) -> RouteMatch:
+def normalized_match(match: RouteMatch) -> RouteMatch:
     """Normalize the match's paths and hosts in the same way as those of requests."""
     path = match.path
     if path is not None and path.kind != "regex":
@@ -212,7 +212,7 @@ class _CompiledRule:
         self.pairs: list[tuple[RouteMatch, Route]] = []
         self.routes: list[Route] = []
         for written in rule.matches or (RouteMatch(),):
-            match = _normalized(written)
+            match = normalized_match(written)
             if not self.routes or by_path:
                 self.routes.append(Route(rule, match, outer, listener.scheme, edge=listener.edge))
             left = decide(match, listener)

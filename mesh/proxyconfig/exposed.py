@@ -37,6 +37,11 @@ def exposed_listeners(facts: SidecarFacts, proxy: Proxy, warnings: list[str]) ->
         yield _exposed_listener(check.address, (local_address, check.local_port), check.path)
 
 
+def is_exposed(target: TargetConfig) -> bool:
+    """Return whether a target is the application behind an exposed path or check."""
+    return target.name.startswith("exposed") and [one.id for one in target.endpoints] == [EXPOSED_ENDPOINT]
+
+
 def _exposure_problem(path: ExposedPath, local_port: int) -> str:
     """Return why the path cannot be exposed, or "" if it can. Config entries are not checked for this on write."""
     if not path.path or not 0 < path.listener_port < 65536:

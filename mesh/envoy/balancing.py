@@ -1,0 +1,123 @@
+"""A cluster's load balancer, outlier detection and circuit breakers."""
+
+from typing import Final
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.proto import UINT32_MAX, duration
+from mesh.envoy.resources import Json
+from mesh.proxy.failover import PENALTY_S_MAX, PENALTY_S_MIN
+from mesh.proxy.sidecar_config import TargetConfig
+from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
+
+_SAME_IN_ENVOY: Final = (
+    "consecutive_5xx", "enforcing_consecutive_5xx", "consecutive_gateway_failure",
+    "enforcing_consecutive_gateway_failure", "split_external_local_origin_errors", "consecutive_local_origin_failure",
+    "enforcing_consecutive_local_origin_failure", "max_ejection_percent", "always_eject_one_host",
+    "success_rate_minimum_hosts", "success_rate_request_volume", "success_rate_stdev_factor", "enforcing_success_rate",
+    "failure_percentage_threshold", "failure_percentage_minimum_hosts", "failure_percentage_request_volume",
+    "enforcing_failure_percentage", "enforcing_local_origin_success_rate", "enforcing_failure_percentage_local_origin",
+)  # fmt: skip
+_OUTLIER_TIMES: Final = ("interval", "base_ejection_time", "max_ejection_time", "max_ejection_time_jitter")
+
+# The suspension of `mesh.proxy.failover`: one failed connection ejects an endpoint, and an application's errors do not.
+_SUSPENSION: Final = OutlierDetection(
+    enforcing_consecutive_5xx=0,
+    split_external_local_origin_errors=True,
+    consecutive_local_origin_failure=1,
+    interval_s=PENALTY_S_MIN,
+    base_ejection_time_s=PENALTY_S_MIN,
+    max_ejection_time_s=PENALTY_S_MAX,
+    max_ejection_percent=100,
+    enforcing_success_rate=0,
+    enforcing_local_origin_success_rate=0,
+)
+
+
+def load_balancer(builder: Builder, target: TargetConfig) -> Json:
+    """Return the cluster's fields that choose an endpoint."""
+    policy = target.load_balancing
+    common: Json = {"healthy_panic_threshold": {"value": policy.panic_threshold}}
+    if policy.locality == "weighted":
+        common["locality_weighted_lb_config"] = {}
+    if policy.kind == "peak_ewma":
+        builder.approximate(f"peak EWMA load balancing for {target.name}", "Envoy uses least request")
+    if policy.slow_start is not None and policy.kind in ("random", "ring_hash", "maglev"):
+        builder.approximate(f"slow start with {policy.kind} for {target.name}", "new endpoints get their full share")
+    return {"common_lb_config": common, **_algorithm(policy)}
+
+
+def _algorithm(policy: LoadBalancing) -> Json:
+    slow: Json = {}
+    if policy.slow_start is not None:
+        slow["slow_start_config"] = {
+            "slow_start_window": duration(policy.slow_start.window_s),
+            "aggression": {"default_value": policy.slow_start.aggression, "runtime_key": "mesh.slow_start_aggression"},
+            "min_weight_percent": {"value": policy.slow_start.min_percent},
+        }
+    match policy.kind:
+        case "round_robin":
+            return {"lb_policy": "ROUND_ROBIN", "round_robin_lb_config": slow}
+        case "random":
+            return {"lb_policy": "RANDOM"}
+        case "ring_hash":
+            sizes = {"minimum_ring_size": policy.ring_size_min, "maximum_ring_size": policy.ring_size_max}
+            return {"lb_policy": "RING_HASH", "ring_hash_lb_config": sizes}
+        case "maglev":
+            return {"lb_policy": "MAGLEV", "maglev_lb_config": {"table_size": policy.maglev_table_size}}
+        case "least_request" | "peak_ewma":
+            bias = {"default_value": policy.active_request_bias, "runtime_key": "mesh.active_request_bias"}
+            settings = {"choice_count": max(2, policy.choice_count), "active_request_bias": bias, **slow}
+            return {"lb_policy": "LEAST_REQUEST", "least_request_lb_config": settings}
+
+
+def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
+    """Return the cluster's outlier detection, which also stands in for failure accrual and for failover."""
+    policy = target.outlier
+    if target.probation is not None:
+        instead = "Envoy ejects after consecutive 5xx responses" if policy is None else "only outlier detection applies"
+        builder.approximate(f"failure accrual for {target.name}", instead)
+        policy = policy or _ejecting_like(target.probation)
+    if target.spans_clusters:
+        if policy is not None:
+            instead = "its outlier detection decides when an unreachable endpoint is ejected"
+            builder.approximate(f"failover after failed connections to {target.name}", instead)
+        policy = policy or _SUSPENSION
+    if policy is None:
+        return None
+    if policy.error_statuses:
+        builder.approximate(f"the error statuses of outlier detection for {target.name}", "every 5xx is an error")
+    times = {name: duration(getattr(policy, f"{name}_s")) for name in _OUTLIER_TIMES}
+    times["max_ejection_time"] = duration(max(policy.max_ejection_time_s, policy.base_ejection_time_s))
+    return {**{name: getattr(policy, name) for name in _SAME_IN_ENVOY}, **times}
+
+
+def _ejecting_like(probation: Probation) -> OutlierDetection:
+    return OutlierDetection(
+        consecutive_5xx=probation.failures,
+        interval_s=probation.penalty_min_s,
+        base_ejection_time_s=probation.penalty_min_s,
+        max_ejection_time_s=probation.penalty_max_s,
+        max_ejection_percent=100,
+        enforcing_success_rate=0,
+    )
+
+
+def circuit_breakers(builder: Builder, target: TargetConfig, *, has_retry_policy: bool) -> Json:
+    """Return the cluster's limits. Without a policy, only failed connections are retried, and no limit applies."""
+    limits, budget = target.limits, target.retry_budget
+    thresholds: Json = {
+        "max_connections": min(limits.connections_max, UINT32_MAX),
+        "max_pending_requests": min(limits.pending_requests_max, UINT32_MAX),
+        "max_requests": min(limits.requests_max, UINT32_MAX),
+        "max_retries": min(limits.retries_max if has_retry_policy else limits.requests_max, UINT32_MAX),
+    }
+    if budget is not None:
+        percent = budget.percent
+        if budget.kind == "tokens":
+            percent = budget.ratio * 100
+            builder.approximate(f"the retry budget of {target.name}", "its ratio limits concurrent retries")
+        thresholds["retry_budget"] = {
+            "budget_percent": {"value": min(percent, 100.0)},
+            "min_retry_concurrency": budget.min_concurrency,
+        }
+    return {"thresholds": [thresholds]}

@@ -1,0 +1,227 @@
+"""A listener's targets as Envoy's clusters, with Consul's names."""
+
+import itertools
+import math
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from mesh.envoy.balancing import circuit_breakers, load_balancer, outlier_detection
+from mesh.envoy.builder import Builder
+from mesh.envoy.endpoints import IDENTITY_KEY, load_assignment
+from mesh.envoy.proto import ADS, duration, present, typed
+from mesh.envoy.resources import Json
+from mesh.envoy.tls import is_usable, mesh_upstream, originated_upstream
+from mesh.model.destinations import split_label
+from mesh.proxy.balancing import select
+from mesh.proxy.external_match import is_ip_address
+from mesh.proxy.liveness import keepalive_of
+from mesh.proxy.pool import IDLE_TIMEOUT_S, LOCAL_IDLE_TIMEOUT_S
+from mesh.proxy.port_selection import alpn_protocols
+from mesh.proxy.sidecar_config import LOCAL_APPLICATION, EndpointConfig, TargetConfig
+from mesh.proxyconfig.exposed import is_exposed
+from mesh.proxyconfig.listener import NO_TARGET, ListenerConfig
+from mesh.traffic.ports import without_port
+
+CLOSED: Final = "closed"  # the cluster without endpoints, to which a TCP proxy sends the connections that it must close
+HEADERS_MAX: Final = 1000  # of a message; Envoy's default is 100, and the built-in proxy limits only their size
+_HTTP_OPTIONS: Final = "upstreams.http.v3.HttpProtocolOptions"
+# Envoy's defaults of 256 MiB would let one slow reader hold that much memory.
+HTTP2_OPTIONS: Final[Json] = {
+    "allow_connect": True,
+    "initial_stream_window_size": 1 << 20,
+    "initial_connection_window_size": 16 << 20,
+}
+
+_is_ip_address = lru_cache(maxsize=1 << 16)(is_ip_address)
+
+
+class Destination(NamedTuple):
+    """A target, its cluster, and the cluster for its gRPC calls, which need HTTP/2 whatever the target's protocol."""
+
+    target: TargetConfig
+    cluster: str
+    grpc_cluster: str
+
+
+def add_destinations(builder: Builder, config: ListenerConfig) -> dict[str, Destination]:
+    """Add the clusters of an HTTP listener, and return them by the name of their target."""
+    router, found = config.router, {}
+    has_policy = any(rule.retry is not None for host in router.routes.hosts for rule in host.rules)
+    for target in (router.target, *router.targets):
+        if target is NO_TARGET:
+            continue
+        cluster = grpc_cluster = add_cluster(builder, target, config, has_retry_policy=has_policy)
+        if target.plain and target.http2 != "always":
+            grpc = replace(target, http2="always")
+            grpc_cluster = _add(builder, f"grpc~{cluster}", grpc, config, has_retry_policy=has_policy)
+        found[target.name] = Destination(target, cluster, grpc_cluster)
+    return found
+
+
+def add_cluster(
+    builder: Builder, target: TargetConfig, config: ListenerConfig, *, has_retry_policy: bool = False
+) -> str:
+    """Add the cluster of one of a listener's targets, and return its name. Equal targets share a cluster."""
+    return _add(builder, _cluster_name(builder, target, config), target, config, has_retry_policy=has_retry_policy)
+
+
+def add_closed_cluster(builder: Builder) -> str:
+    """Add the cluster `CLOSED`, and return its name."""
+    builder.clusters[CLOSED] = {"name": CLOSED, "type": "STATIC", "load_assignment": {"cluster_name": CLOSED}}
+    return CLOSED
+
+
+def _cluster_name(builder: Builder, target: TargetConfig, config: ListenerConfig) -> str:
+    if config.router.to_application:
+        return "~".join(filter(None, (LOCAL_APPLICATION, config.stats.port_name)))
+    if is_exposed(target):
+        return f"exposed_cluster_{target.endpoints[0].port}"
+    if _is_passthrough(target, config):
+        return target.name
+    if not target.sni:  # the prefix keeps a service from taking the name of a cluster of the bootstrap
+        return f"{'external' if target.plain else 'mesh'}~{target.name}"
+    sidecar, name = builder.sidecar, target.sni
+    local = f".{sidecar.datacenter}.internal.{sidecar.trust_domain}"
+    if target.imported and name.endswith(local):
+        origin = split_label(target.imported)[1]
+        place = f"{origin.peer}.external" if origin.peer else f"{target.datacenter}.internal"
+        name = f"{name.removesuffix(local)}.{place}.{sidecar.trust_domain}"
+    port = target.name.removeprefix(without_port(target.name))[1:]
+    return f"{port}.{name}" if port else name
+
+
+def _is_passthrough(target: TargetConfig, config: ListenerConfig) -> bool:
+    return config.transparent is not None and target.name == config.router.target.name
+
+
+def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerConfig, *, has_retry_policy: bool) -> str:
+    """Add a cluster as `wanted`. If a cluster with other settings has that name, append `~2`, `~3` and so on."""
+    inputs = target, config.protocol, config.http.response_head_bytes_max, config.connection_defaults, has_retry_policy
+    names = itertools.chain((wanted,), (f"{wanted}~{number}" for number in itertools.count(2)))
+    name = next(one for one in names if builder.cluster_inputs.setdefault(one, inputs) == inputs)
+    if name in builder.clusters:
+        return name
+    keepalive = keepalive_of(target.pool, keepalive_of(config.connection_defaults))
+    probes = {
+        "keepalive_time": math.ceil(keepalive.idle_s),
+        "keepalive_interval": math.ceil(keepalive.interval_s),
+        "keepalive_probes": keepalive.probes,
+    }
+    cluster = {
+        "name": name,
+        "connect_timeout": duration(target.connect_timeout_s),
+        "circuit_breakers": circuit_breakers(
+            builder, target, has_retry_policy=has_retry_policy or target.retry is not None
+        ),
+        "upstream_connection_options": {"tcp_keepalive": probes},
+        **present(outlier_detection=outlier_detection(builder, target)),
+        **_discovery(builder, name, target, config),
+        **_transport(builder, name, target, is_http=config.protocol == "http"),
+    }
+    if config.protocol == "http":
+        options = typed(_HTTP_OPTIONS, _http_options(target, config))
+        cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{_HTTP_OPTIONS}": options}
+    builder.clusters[name] = cluster
+    return name
+
+
+def _discovery(builder: Builder, name: str, target: TargetConfig, config: ListenerConfig) -> Json:
+    """Return the cluster's fields that find and choose endpoints."""
+    endpoints, dynamic = select(target.endpoints, target.subset), target.dynamic
+    if _is_passthrough(target, config):
+        return {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"}
+    if target.tls is not None and not is_usable(target.tls):
+        endpoints = ()
+    elif dynamic is not None and dynamic.denied:
+        feature = f"{dynamic.host}, which may share its addresses with a host that an intention restricts"
+        builder.approximate(feature, "calls to it are denied; give its ServiceEntry endpoints")
+    elif dynamic is not None and not dynamic.host.startswith("*") and not _keeps_address(target):
+        endpoints = (EndpointConfig(dynamic.host, dynamic.host, dynamic.port),)
+    elif dynamic is not None and _keeps_address(target):
+        port = {"upstream_port_override": dynamic.port}
+        return {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "original_dst_lb_config": port}
+    elif dynamic is not None:
+        builder.approximate(f"resolving the hosts of {dynamic.host} for each call", "calls to them fail")
+    inputs = endpoints, target.load_balancing, config.router.locality, _host_name(target)
+    fields = load_balancer(builder, target)
+    if not all(_is_ip_address(one.address) for one in endpoints):
+        kind = {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", "wait_for_warm_on_init": False}
+        return {**fields, **kind, "load_assignment": load_assignment(name, *inputs)}
+    if config.router.to_application or _has_repeated_address(endpoints):
+        return {**fields, "type": "STATIC", "load_assignment": load_assignment(name, *inputs)}
+    is_same = builder.former.endpoint_inputs.get(name) == inputs and name in builder.former.endpoints
+    builder.endpoints[name] = builder.former.endpoints[name] if is_same else load_assignment(name, *inputs)
+    builder.endpoint_inputs[name] = inputs
+    return {**fields, "type": "EDS", "eds_cluster_config": {"eds_config": ADS}}
+
+
+def _keeps_address(target: TargetConfig) -> bool:
+    """Return whether calls continue to the address that the application dialed. Such an endpoint has no host name."""
+    is_named = target.tls is None or bool(target.tls.server_name)
+    return target.dynamic is not None and target.dynamic.follows_dialed and is_named
+
+
+def _has_repeated_address(endpoints: Sequence[EndpointConfig]) -> bool:
+    """Return whether several instances are behind one gateway. EDS would keep only the first of them."""
+    return len({(one.address, one.port) for one in endpoints}) < len(endpoints)
+
+
+def _host_name(target: TargetConfig) -> str | None:
+    """Return the SNI of endpoints that have none of their own, or None if it is the same for all endpoints."""
+    if target.plain:
+        return None if target.tls is None or target.tls.server_name else ""
+    return target.sni if target.spans_clusters or any(one.server_name for one in target.endpoints) else None
+
+
+def _transport(builder: Builder, name: str, target: TargetConfig, *, is_http: bool) -> Json:
+    if target.plain:
+        if target.tls is None or not is_usable(target.tls):
+            return {}
+        alpn = alpn_protocols("", http2=is_http and target.http2 != "never")
+        return {"transport_socket": originated_upstream(builder, name, target.tls, alpn)}
+    if target.expected_namespaces:
+        builder.approximate(f"the namespace of the servers of {target.name}", "only their SPIFFE ID is verified")
+    alpn = alpn_protocols(target.port_name, http2=is_http and (target.http2 == "always" or _negotiates(target)))
+    sni, expected = target.sni if _host_name(target) is None else None, target.expected_spiffe_ids
+    matches = [
+        {"name": one, "match": {IDENTITY_KEY: one}, "transport_socket": mesh_upstream(builder, (one,), sni, alpn)}
+        for one in expected
+        if len(expected) > 1
+    ]
+    return present(transport_socket=mesh_upstream(builder, expected, sni, alpn), transport_socket_matches=matches)
+
+
+def _negotiates(target: TargetConfig) -> bool:
+    """Return whether ALPN chooses the version of HTTP. Envoy does not take a port's ALPN protocol for HTTP/2."""
+    has_tls = not target.plain or (target.tls is not None and is_usable(target.tls))
+    return target.http2 == "upgrade" and has_tls and not target.port_name
+
+
+def _http_options(target: TargetConfig, config: ListenerConfig) -> Json:
+    pool = target.pool
+    idle_s = pool.idle_timeout_s or (LOCAL_IDLE_TIMEOUT_S if config.router.to_application else IDLE_TIMEOUT_S)
+    common = present(
+        idle_timeout=duration(idle_s),
+        max_connection_duration=pool.age_max_s and duration(pool.age_max_s),
+        max_requests_per_connection=pool.requests_max,
+        max_headers_count=HEADERS_MAX,
+        max_response_headers_kb=math.ceil(config.http.response_head_bytes_max / 1024),
+    )
+    http2 = HTTP2_OPTIONS
+    if pool.http2_ping_interval_s or pool.http2_ping_timeout_s:
+        interval_s = pool.http2_ping_interval_s or pool.http2_ping_timeout_s
+        pings = {"interval": duration(interval_s), "timeout": duration(pool.http2_ping_timeout_s or interval_s)}
+        http2 = {**http2, "connection_keepalive": pings}
+    first, second = {"http_protocol_options": {"enable_trailers": True}}, {"http2_protocol_options": http2}
+    if _negotiates(target):
+        version = {"auto_config": {**first, **second}}
+    elif target.http2 == "always" or (target.http2 == "upgrade" and target.plain and target.tls is None):
+        version = {"explicit_http_config": second}
+    elif target.plain:
+        version = {"explicit_http_config": first}
+    else:  # the callee's sidecar accepts both versions, so gRPC needs no cluster of its own
+        version = {"use_downstream_protocol_config": {**first, **second}}
+    return {"common_http_protocol_options": common, **version}

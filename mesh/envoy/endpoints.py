@@ -1,0 +1,59 @@
+"""A target's endpoints as a `ClusterLoadAssignment`, by priority and locality."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from mesh.envoy.proto import present, socket_address
+from mesh.envoy.resources import Json
+from mesh.proxy.balancing.levels import distance, locality_weight
+from mesh.proxy.sidecar_config import EndpointConfig
+from mesh.traffic.policy import LoadBalancing
+
+IDENTITY_KEY: Final = "spiffe_id"  # in an endpoint's metadata, selects the cluster's transport socket
+_LOCALITY_PARTS: Final = ("region", "zone", "sub_zone")
+
+
+def load_assignment(
+    name: str, endpoints: Sequence[EndpointConfig], policy: LoadBalancing, locality: str, host_name: str | None
+) -> Json:
+    """Return the assignment of a cluster for a proxy in `locality`.
+
+    Unless `host_name` is None, each endpoint gets a host name for its SNI: its own server name, or `host_name`, or its
+    address.
+    """
+    is_near = policy.locality == "prefer" and locality != ""
+    levels: dict[tuple[int, int], dict[str, list[Json]]] = {}
+    for one in endpoints:
+        rank = one.priority, distance(locality, one.locality) if is_near else 0
+        levels.setdefault(rank, {}).setdefault(one.locality, []).append(_endpoint(one, host_name))
+    groups = []
+    for priority, rank in enumerate(sorted(levels)):  # Envoy allows no gap between priorities
+        weights = _locality_weights(levels[rank], policy)
+        for place, members in sorted(levels[rank].items()):
+            parts = dict(zip(_LOCALITY_PARTS, place.split("/", 2), strict=False))
+            optional = present(priority=priority, load_balancing_weight=weights.get(place))
+            groups.append({"locality": parts, "lb_endpoints": members, **optional})
+    overprovisioning = max(1, round(policy.overprovisioning * 100))
+    return {"cluster_name": name, "endpoints": groups, "policy": {"overprovisioning_factor": overprovisioning}}
+
+
+def _locality_weights(level: dict[str, list[Json]], policy: LoadBalancing) -> dict[str, int]:
+    """Return the weights of a level's localities. If the policy lists none of them, their sizes decide."""
+    if policy.locality != "weighted":
+        return {}
+    weights = {place: locality_weight(place, policy.locality_weights) for place in level}
+    return weights if any(weights.values()) else {place: len(members) for place, members in level.items()}
+
+
+def _endpoint(one: EndpointConfig, host_name: str | None) -> Json:
+    endpoint: Json = {"address": socket_address(one.address, one.port)}
+    if host_name is not None:
+        endpoint["hostname"] = one.server_name or host_name or one.address.removesuffix(".")
+    rendered: Json = {
+        "endpoint": endpoint,
+        "health_status": "HEALTHY" if one.healthy else "UNHEALTHY",
+        "load_balancing_weight": one.weight,
+    }
+    if one.spiffe_id:
+        rendered["metadata"] = {"filter_metadata": {"envoy.transport_socket_match": {IDENTITY_KEY: one.spiffe_id}}}
+    return rendered

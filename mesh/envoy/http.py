@@ -1,0 +1,91 @@
+"""The HTTP connection manager of a listener or a gateway's filter chain."""
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.clusters import HEADERS_MAX, HTTP2_OPTIONS
+from mesh.envoy.listeners import stat_prefix
+from mesh.envoy.proto import ADS, duration, extension, present
+from mesh.envoy.resources import Json
+from mesh.envoy.route_policies import (
+    CORS_FILTER,
+    FAULT_FILTER,
+    RATE_LIMIT,
+    ROUTE_LIMIT_FILTER,
+    added_header,
+    http_rate_limit,
+)
+from mesh.envoy.routes import add_routes
+from mesh.proxy.app_unreachable import UNREACHED
+from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
+from mesh.proxyconfig.listener import ListenerConfig
+
+CONNECTION_MANAGER: Final = "envoy.filters.network.http_connection_manager"
+
+_ESCAPED_SLASHES: Final = {
+    "keep": "KEEP_UNCHANGED",
+    "reject": "REJECT_REQUEST",
+    "unescape": "UNESCAPE_AND_FORWARD",
+    "redirect": "UNESCAPE_AND_REDIRECT",
+}
+# Envoy honors x-envoy-* headers only in an internal request. With a trusted hop, it keeps X-Forwarded-Proto.
+_TRUSTS_APPLICATION: Final[Json] = {
+    "use_remote_address": True,
+    "skip_xff_append": True,
+    "xff_num_trusted_hops": 1,
+    "preserve_external_request_id": True,
+    "internal_address_config": {"cidr_ranges": [{"address_prefix": one, "prefix_len": 0} for one in ("0.0.0.0", "::")]},
+}
+
+
+def connection_manager(
+    builder: Builder, name: str, config: ListenerConfig, *, filters: Sequence[Json] = (), settings: Json | None = None
+) -> Json:
+    """Return the network filter, and add its clusters and its route configuration, which is called `name`.
+
+    `filters` are HTTP filters that run before all others. `settings` replace fields of the connection manager.
+    """
+    add_routes(builder, name, config)
+    http, idle_s = config.http, config.router.idle_timeout_s
+    if http.path_policy.backslashes == "reject":
+        builder.approximate("rejecting backslashes in paths", "Envoy converts them to slashes")
+    fields = {
+        "stat_prefix": stat_prefix(config),
+        "rds": {"route_config_name": name, "config_source": ADS},
+        "http_filters": [*filters, *_routing_filters(builder, config)],
+        "http_protocol_options": present(
+            accept_http_10=True, default_host_for_http_10=http.default_authority, enable_trailers=True
+        ),
+        "http2_protocol_options": HTTP2_OPTIONS,
+        "common_http_protocol_options": {"max_headers_count": HEADERS_MAX},
+        "max_request_headers_kb": math.ceil(http.head_bytes_max / 1024),
+        "stream_idle_timeout": duration(IDLE_TIMEOUT_S if idle_s is None else idle_s),
+        "upgrade_configs": [{"upgrade_type": "websocket"}],
+        "proxy_100_continue": True,
+        "server_header_transformation": "PASS_THROUGH",
+        "normalize_path": True,
+        "merge_slashes": http.path_policy.merge_slashes,
+        "path_with_escaped_slashes_action": _ESCAPED_SLASHES[http.path_policy.escaped_slashes],
+        **(_TRUSTS_APPLICATION if http.honors_envoy_headers else {}),
+    }
+    if config.router.to_application:  # see `mesh.proxy.app_unreachable`
+        mark = added_header(UNREACHED.decode(), builder.sidecar.spiffe_id)
+        mapper = {"filter": {"response_flag_filter": {"flags": ["UF"]}}, "headers_to_add": [mark]}
+        fields["local_reply_config"] = {"mappers": [mapper]}
+    message = "filters.network.http_connection_manager.v3.HttpConnectionManager"
+    return extension(CONNECTION_MANAGER, message, {**fields, **(settings or {})})
+
+
+def _routing_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
+    """Return the filters that routes configure. All are present, so that a new route never drains the listener."""
+    limit = config.router.rate_limit
+    limits = [] if limit is None else [http_rate_limit(builder, limit)]
+    return [
+        *(extension("envoy.filters.http.local_ratelimit", RATE_LIMIT, one) for one in limits),
+        extension(ROUTE_LIMIT_FILTER, RATE_LIMIT, {"stat_prefix": "rate_limit"}),
+        extension(CORS_FILTER, "filters.http.cors.v3.Cors"),
+        extension(FAULT_FILTER, "filters.http.fault.v3.HTTPFault"),
+        extension("envoy.filters.http.router", "filters.http.router.v3.Router"),
+    ]

@@ -1,0 +1,54 @@
+"""The parts that all listeners have, with Consul's names."""
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.proto import extension, socket_address
+from mesh.envoy.resources import Json
+from mesh.proxy.liveness import keepalive_of
+from mesh.proxy.tap import Direction
+from mesh.proxyconfig.listener import ListenerConfig
+
+PUBLIC_LISTENER: Final = "public_listener"
+TLS_INSPECTOR: Final = extension(
+    "envoy.filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector"
+)
+
+
+def add_listener(
+    builder: Builder, name: str, address: str, port: int, chains: Sequence[Json], direction: Direction, **fields: object
+) -> str:
+    """Add a listener, and return its full name, which is `name:address:port`. `fields` are further fields of it."""
+    name, keepalive = f"{name}:{address}:{port}", keepalive_of(builder.sidecar.connection_defaults)
+    probes = ((1, 9, 1), (6, 4, keepalive.idle_s), (6, 5, keepalive.interval_s), (6, 6, keepalive.probes))
+    builder.listeners[name] = {
+        "name": name,
+        "address": socket_address(address, port),
+        "traffic_direction": direction.upper(),
+        "filter_chains": list(chains),
+        # Linux's SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT, which accepted sockets inherit.
+        "socket_options": [
+            {"level": level, "name": key, "int_value": math.ceil(value)} for level, key, value in probes
+        ],
+        **fields,
+    }
+    return name
+
+
+def stat_prefix(config: ListenerConfig) -> str:
+    """Return the prefix of a listener's statistics."""
+    stats = config.stats
+    if stats.direction == "inbound":
+        return PUBLIC_LISTENER
+    target = config.router.target
+    service = (target.service or stats.upstream).replace(".", "_")
+    return f"upstream.{service}.default.default.{target.datacenter or stats.datacenter}"
+
+
+def connection_limit(config: ListenerConfig) -> Json:
+    """Return the network filter that limits the connections of a filter chain."""
+    fields = {"stat_prefix": stat_prefix(config), "max_connections": config.connections_max}
+    message = "filters.network.connection_limit.v3.ConnectionLimit"
+    return extension("envoy.filters.network.connection_limit", message, fields)

@@ -1,0 +1,82 @@
+"""Conditions on requests as Envoy's matchers."""
+
+import re
+
+from mesh.envoy.proto import present
+from mesh.envoy.resources import Json
+from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
+
+
+def string_matcher(match: StringMatch) -> Json:
+    """Return a `StringMatcher`, which cannot be inverted."""
+    if match.kind in ("regex", "present") or (match.kind != "exact" and not match.value):  # Envoy rejects an empty one
+        return {"safe_regex": {"regex": _pattern(match, "(?s:.*)") or "(?:)"}}
+    return {match.kind: match.value, **present(ignore_case=match.ignore_case)}
+
+
+def header_matcher(named: NamedMatch) -> Json:
+    """Return a `HeaderMatcher`."""
+    match, name = named.match, ":authority" if named.name == "host" else named.name
+    if match.kind == "present":
+        return {"name": name, "present_match": True, **present(invert_match=match.invert)}
+    # Without `treat_missing_header_as_empty`, an inverted condition does not match a missing header.
+    inverted = present(invert_match=match.invert, treat_missing_header_as_empty=match.invert)
+    return {"name": name, "string_match": string_matcher(match), **inverted}
+
+
+def route_matches(match: RouteMatch) -> list[Json]:
+    """Return the alternative `RouteMatch`es for a match's conditions on the request itself."""
+    headers = [header_matcher(one) for one in match.headers]
+    if match.methods:
+        methods = StringMatch("regex", "|".join(map(re.escape, match.methods)))
+        headers.append(header_matcher(NamedMatch(":method", methods)))
+    headers += (_without_parameter(one) for one in match.query if one.match.invert)
+    common = {
+        **_path(match.path),
+        **present(query_parameters=[_parameter(one) for one in match.query if not one.match.invert]),
+    }
+    alternatives = [[*headers, _authority(one)] for one in match.authorities] or [headers]
+    return [{**common, **present(headers=one)} for one in alternatives]
+
+
+def _path(path: PathMatch | None) -> Json:
+    if path is None:
+        return {"prefix": "/"}
+    if path.kind == "regex":
+        return string_matcher(StringMatch("regex", path.value, path.ignore_case))
+    value = path.value.rstrip("/") if path.kind == "segment" else path.value
+    if not value and path.kind != "exact":
+        return {"prefix": "/"}
+    kind = {"exact": "path", "prefix": "prefix", "segment": "path_separated_prefix"}[path.kind]
+    return {kind: value, "case_sensitive": not path.ignore_case}
+
+
+def _parameter(named: NamedMatch) -> Json:
+    if named.match.kind == "present":
+        return {"name": named.name, "present_match": True}
+    return {"name": named.name, "string_match": string_matcher(named.match)}
+
+
+def _without_parameter(named: NamedMatch) -> Json:
+    """Return an inverted condition on a query parameter. Envoy has none, so it is one on the whole request target."""
+    value = "(?:=[^&]*)?" if named.match.kind == "present" else f"=(?:{_pattern(named.match, '[^&]*', inner=True)})"
+    pattern = rf"[^?]*\?(?:.*&)?{re.escape(named.name)}{value}(?:&.*)?"
+    return header_matcher(NamedMatch(":path", StringMatch("regex", pattern, invert=True)))
+
+
+def _authority(match: StringMatch) -> Json:
+    pattern = f"(?:{_pattern(match, '[^:]*', inner=True)})(?::[0-9]*)?"
+    return header_matcher(
+        NamedMatch(":authority", StringMatch("regex", pattern, ignore_case=True, invert=match.invert))
+    )
+
+
+def _pattern(match: StringMatch, anything: str, *, inner: bool = False) -> str:
+    """Return the RE2 pattern of a condition. An `inner` one is part of a longer pattern, and so has no anchors."""
+    if match.kind == "regex":
+        pattern = re.sub(r"^\^|(?<!\\)\$$", "", match.value) if inner else match.value
+    else:
+        before = anything if match.kind in ("suffix", "contains", "present") else ""
+        after = anything if match.kind in ("prefix", "contains") else ""
+        pattern = before + ("" if match.kind == "present" else re.escape(match.value)) + after
+    return f"(?i:{pattern})" if match.ignore_case else pattern

@@ -1,0 +1,59 @@
+"""The listeners of declared upstreams and of exposed paths."""
+
+import re
+
+from msgspec.structs import replace
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.http import connection_manager
+from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_limit
+from mesh.envoy.proto import duration, present
+from mesh.envoy.resources import Json
+from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
+from mesh.proxy.sidecar_config import OutboundListener
+from mesh.proxyconfig.exposed import is_exposed
+from mesh.proxyconfig.listener import ListenerConfig, listener_config
+from mesh.proxyconfig.off_mesh import DENIED_STATUS
+from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
+from mesh.traffic.tcp_route import ANY_SERVER_NAME
+
+# If a client sends nothing for this long, its server probably speaks first, and its connection has no name.
+INSPECTION: Json = {"listener_filters_timeout": duration(1.0), "continue_on_listener_filters_timeout": True}
+_DENY_ALL = RouteTable((VirtualHost((Rule(DirectResponse(DENIED_STATUS), name="denied"),)),))
+
+
+def add_upstream(builder: Builder, listener: OutboundListener) -> str:
+    """Add the listener of an upstream or an exposed path, and return its name."""
+    target, address, port = listener.target, listener.bind_address, listener.bind_port
+    name = target.service or target.name
+    if is_exposed(target):
+        name = f"exposed_path_{re.sub('[^a-zA-Z0-9]', '', name.removeprefix('exposed'))}"
+    filters = filters_by_server_name(builder, f"{name}:{address}:{port}", outbound_config(builder, listener))
+    chains = [
+        present(filter_chain_match=server_name != ANY_SERVER_NAME and {"server_names": [server_name]}, filters=some)
+        for server_name, some in filters.items()
+    ]
+    inspection = {"listener_filters": [TLS_INSPECTOR], **INSPECTION} if len(chains) > 1 else {}
+    return add_listener(builder, name, address, port, chains, "outbound", **inspection)
+
+
+def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerConfig:
+    """Return the parts of a listener. It serves nothing unless intentions allow all calls to its external host."""
+    config = listener_config(builder.sidecar, listener)
+    access = config.authorization
+    if access is None:
+        return config
+    first = access.rules[0] if access.rules else None
+    if access.default_allow if first is None else first.action == "allow" or first.audit:
+        return config
+    if first is not None and first.permissions:
+        builder.approximate(f"L7 intentions for the external host {access.service}", "all calls to it are denied")
+    return replace(config, router=replace(config.router, routes=_DENY_ALL, tcp_routes=(CLOSE,)))
+
+
+def filters_by_server_name(builder: Builder, name: str, config: ListenerConfig) -> dict[str, list[Json]]:
+    """Return a listener's network filters for each server name that it routes by, and for `*`."""
+    limit = connection_limit(config)
+    if config.protocol == "http":
+        return {ANY_SERVER_NAME: [limit, connection_manager(builder, name, config)]}
+    return {one: [limit, *tcp_filters(builder, config, rule)] for one, rule in rules_by_server_name(config).items()}

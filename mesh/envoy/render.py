@@ -1,0 +1,19 @@
+"""Rendering of one proxy's xDS resources. The same configuration always gives the same resources."""
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.inbound import add_inbound
+from mesh.envoy.options import Options
+from mesh.envoy.outbound import add_upstream
+from mesh.envoy.resources import Resources
+from mesh.proxy.sidecar_config import SidecarConfig
+
+
+def render(sidecar: SidecarConfig, options: Options, former: Resources | None = None) -> Resources:
+    """Return a proxy's resources. Those that `former` has too are the same objects."""
+    builder = Builder(sidecar, options, former)
+    if sidecar.inbound is not None:
+        add_inbound(builder, sidecar.inbound)
+    for listener in sidecar.outbound:
+        if listener.role == "upstream":
+            add_upstream(builder, listener)
+    return builder.build()

@@ -1,0 +1,202 @@
+"""A listener's route table as a `RouteConfiguration`.
+
+Conditions on the listener, such as its port or its service, are decided here. A rule that forwards has a second route
+for gRPC, whose calls have no default timeout and always need HTTP/2.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.clusters import Destination, add_destinations
+from mesh.envoy.matchers import route_matches
+from mesh.envoy.proto import fraction, present
+from mesh.envoy.resources import Json
+from mesh.envoy.route_policies import added_header, attempts, filter_settings, header_changes
+from mesh.model.claims import is_claim_name
+from mesh.model.match import PathMatch, RouteMatch
+from mesh.proxy.app_unreachable import UNREACHED
+from mesh.proxy.conditions import Listener, decide
+from mesh.proxy.router import normalized_match
+from mesh.proxyconfig.listener import ListenerConfig
+from mesh.traffic.effective import forward_all
+from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, VirtualHost, WeightedTarget
+
+_BODY_BYTES_MAX: Final = 1 << 20  # of a direct response; Envoy's default is 4 KiB
+_DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_REDIRECT_CODES: Final = {
+    301: "MOVED_PERMANENTLY", 302: "FOUND", 303: "SEE_OTHER", 307: "TEMPORARY_REDIRECT", 308: "PERMANENT_REDIRECT",
+}  # fmt: skip
+
+
+def add_routes(builder: Builder, name: str, config: ListenerConfig) -> None:
+    """Add an HTTP listener's route configuration under this name, and the clusters of its targets."""
+    router, http = config.router, config.http
+    table = router.routes
+    routes = _Routes(builder, config, add_destinations(builder, config))
+    hosts = table.hosts or (() if config.is_chain else (VirtualHost((forward_all(router.target.name),)),))
+    request, response = table.request_headers, table.response_headers
+    if http.honors_envoy_headers:  # Envoy adds one of these when it decides whether a request is internal
+        request = replace(request, remove=(*request.remove, "x-envoy-internal", "x-envoy-external-address"))
+    if not router.to_application:
+        response = replace(response, remove=(*response.remove, UNREACHED.decode()))
+    if not http.adds_timing_headers:
+        response = replace(response, remove=(*response.remove, "x-envoy-upstream-service-time"))
+    builder.routes[name] = {
+        "name": name,
+        "virtual_hosts": [routes.virtual_host(host, host.name or name) for host in hosts],
+        "ignore_port_in_host_matching": True,
+        "max_direct_response_body_size_bytes": _BODY_BYTES_MAX,
+        **header_changes(request, response),
+    }
+
+
+class _Routes:
+    """The renderer of one listener's rules."""
+
+    def __init__(self, builder: Builder, config: ListenerConfig, destinations: Mapping[str, Destination]) -> None:
+        router, edge = config.router, config.http.edge
+        self._builder = builder
+        self._destinations = destinations
+        scheme = "http" if edge is None else edge.scheme
+        self._listener = Listener(router.source, router.source_metadata, router.port, scheme, edge is not None)
+
+    def virtual_host(self, host: VirtualHost, name: str) -> Json:
+        return {
+            "name": name,
+            "domains": [domain.lower() for domain in host.domains],
+            "routes": [route for rule in host.rules for route in self._routes(rule)],
+            **header_changes(host.request_headers, host.response_headers),
+        }
+
+    def _routes(self, rule: Rule) -> Iterator[Json]:
+        common = {
+            **present(name=rule.name, typed_per_filter_config=filter_settings(self._builder, rule)),
+            **header_changes(rule.request_headers, rule.response_headers),
+        }
+        for written in rule.matches or (RouteMatch(),):
+            match = decide(normalized_match(written), self._listener)
+            if match is None:
+                continue
+            actions = list(self._actions(rule, match.path, common))
+            if match.sources or any(is_claim_name(one.name) for one in match.headers):
+                # Skipping the rule would send its requests along a later one, which might be more permissive.
+                feature = f"the route {rule.name or 'without a name'}, which matches the caller or its JWT claims"
+                self._builder.approximate(feature, "requests that match its other conditions get 403")
+                match = replace(match, headers=tuple(one for one in match.headers if not is_claim_name(one.name)))
+                actions = [({}, {"direct_response": {"status": 403}})]
+            for conditions in route_matches(match):
+                yield from ({**common, "match": {**conditions, **more}, **action} for more, action in actions)
+
+    def _actions(self, rule: Rule, path: PathMatch | None, common: Json) -> Iterator[tuple[Json, Json]]:
+        """Yield the routes of one match, each as its further conditions and its action."""
+        match rule.action:
+            case Forward() as forward:
+                yield from self._forwards(rule, forward, path)
+            case Redirect() as redirect:
+                yield {}, {"redirect": self._redirect(redirect, path)}
+            case DirectResponse(status, body, content_type):
+                action: Json = {"direct_response": present(status=status, body=body and {"inline_string": body})}
+                if body:
+                    own = added_header("content-type", content_type.replace("%", "%%"))
+                    action["response_headers_to_add"] = [own, *common.get("response_headers_to_add", ())]
+                yield {}, action
+
+    def _forwards(self, rule: Rule, forward: Forward, path: PathMatch | None) -> Iterator[tuple[Json, Json]]:
+        shares = [one for one in forward.targets if one.weight > 0]
+        total, failed, served = sum(one.weight for one in shares), 0, []
+        for one in shares:
+            status = self._fixed_status(one.target)
+            if not status:
+                served.append(one)
+                continue
+            failed += one.weight  # all fractions of a request are compared with the same random number
+            share = {"runtime_fraction": {"default_value": fraction(100 * failed / total)}} if failed < total else {}
+            yield share, {"direct_response": {"status": status}}
+        if not served:
+            return
+        common = _rewrite(path, forward.prefix_rewrite)
+        if forward.prefix_rewrite is None and forward.regex_rewrite is not None:
+            common = _regex_rewrite(forward.regex_rewrite.pattern, forward.regex_rewrite.substitution)
+        targets = [self._destinations[one.target].target for one in served]
+        for is_grpc in (True, False):
+            route = {
+                **common,
+                **self._clusters(served, forward.host_rewrite, is_grpc=is_grpc),
+                **attempts(self._builder, rule, targets, is_grpc=is_grpc),
+                **present(request_mirror_policies=list(self._mirrors(rule, is_grpc=is_grpc))),
+            }
+            yield {"grpc": {}} if is_grpc else {}, {"route": route}
+
+    def _fixed_status(self, name: str) -> int:
+        """Return the status of all requests to a target that is denied or invalid, or else 0."""
+        if name not in self._destinations:
+            return 503
+        target = self._destinations[name].target
+        is_empty = not target.endpoints and target.dynamic is None
+        return target.unavailable_status if is_empty and target.unavailable_status != 503 else 0
+
+    def _cluster(self, target: str, *, is_grpc: bool) -> str:
+        return self._destinations[target].grpc_cluster if is_grpc else self._destinations[target].cluster
+
+    def _clusters(self, served: list[WeightedTarget], host_rewrite: str, *, is_grpc: bool) -> Json:
+        clusters = []
+        is_shared = not any(one.host_rewrite for one in served)  # in Envoy, the route's rewrite overrides a cluster's
+        for one in served:
+            fields = header_changes(one.request_headers, one.response_headers)
+            if not is_shared and (host := one.host_rewrite or host_rewrite):
+                original = added_header("x-envoy-original-host", "%REQ(:authority)%")  # Envoy adds it only for a route
+                fields["request_headers_to_add"] = [*fields.get("request_headers_to_add", ()), original]
+                fields["host_rewrite_literal"] = host
+            clusters.append({"name": self._cluster(one.target, is_grpc=is_grpc), "weight": one.weight, **fields})
+        rewrite = present(host_rewrite_literal=is_shared and host_rewrite)
+        if len(clusters) == 1 and clusters[0].keys() == {"name", "weight"}:
+            return {"cluster": clusters[0]["name"], **rewrite}
+        return {"weighted_clusters": {"clusters": clusters}, **rewrite}
+
+    def _mirrors(self, rule: Rule, *, is_grpc: bool) -> Iterator[Json]:
+        for mirror in rule.mirrors:
+            if mirror.target in self._destinations:
+                yield {
+                    "cluster": self._cluster(mirror.target, is_grpc=is_grpc),
+                    "runtime_fraction": {"default_value": fraction(mirror.percent)},
+                    **present(disable_shadow_host_suffix_append=rule.mirror_keeps_host),
+                }
+
+    def _redirect(self, redirect: Redirect, path: PathMatch | None) -> Json:
+        listener, port = self._listener, redirect.port
+        scheme = redirect.scheme or listener.scheme
+        if not port and listener.edge and scheme != listener.scheme:
+            port = _DEFAULT_PORTS.get(scheme, 0)
+        elif not port and redirect.keep_port and redirect.host:  # Envoy's new host has no port
+            port = listener.port
+        if redirect.host and port == _DEFAULT_PORTS.get(scheme):
+            port = 0
+        fields = present(
+            scheme_redirect=redirect.scheme,
+            host_redirect=redirect.host,
+            port_redirect=port,
+            path_redirect=redirect.path,
+            strip_query=redirect.strip_query,
+        )
+        rewrite = {} if redirect.path else _rewrite(path, redirect.prefix_rewrite)
+        return {**fields, **rewrite, "response_code": _REDIRECT_CODES[redirect.status]}
+
+
+def _rewrite(path: PathMatch | None, replacement: str | None) -> Json:
+    """Return the rewrite of the matched prefix. Envoy has none by segments, and none to an empty string."""
+    if replacement is None:
+        return {}
+    path = path or PathMatch("prefix", "/")
+    if path.kind in ("exact", "regex") or (path.kind == "prefix" and replacement):
+        return {"prefix_rewrite": replacement or "/"}
+    prefix = path.value.rstrip("/") if path.kind == "segment" else path.value
+    flags, bare = "(?i)" if path.ignore_case else "", replacement.rstrip("/")
+    return _regex_rewrite(f"{flags}^{re.escape(prefix)}{'' if bare else '/?'}", bare.replace("\\", "\\\\") or "/")
+
+
+def _regex_rewrite(pattern: str, substitution: str) -> Json:
+    return {"regex_rewrite": {"pattern": {"regex": pattern}, "substitution": substitution}}
