@@ -17,7 +17,7 @@ BIN    := $(VENV)/bin
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways datacenters datacenters-long diagnosis docs format clean
+.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways datacenters datacenters-long diagnosis docs descriptors format clean
 
 help:            ## Show the targets
 	@grep -hE '^[a-z]+: .*## |^[a-z]+:  *## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | sort | awk -F'\t' '{printf "  make %-10s %s\n", $$1, $$2}'
@@ -215,6 +215,9 @@ $(VENV)/.docs: $(VENV)/.ready
 
 docs: $(VENV)/.docs  ## Build the manual in .site
 	NO_MKDOCS_2_WARNING=1 PYTHONPATH=. $(BIN)/mkdocs build --strict $(ARGS)
+
+descriptors: $(VENV)/.ready  ## Generate the protobuf types of Envoy's API again
+	$(BIN)/python -m tests.tools.envoy_descriptors
 
 format: $(VENV)/.ready  ## Format the code
 	$(BIN)/ruff check --fix .

@@ -23,6 +23,7 @@ from agent.dns.server import DnsServer
 from agent.dns.setup import dns_resolver, dns_servers
 from agent.gossip.join import Joining, lan_joining, wan_joining
 from agent.gossip.user_events import UserEvents
+from agent.host.grpc_ports import GrpcPorts
 from agent.host.host import Host, keep_running, own_node
 from agent.host.remote_exec import RemoteExecutor
 from agent.http.server import HttpServer
@@ -182,6 +183,7 @@ class Agent:
         self._host: Host
         self._dns: tuple[DnsServer, ...] = ()
         self._http: HttpServer
+        self._grpc: GrpcPorts
         self._read_cache: ReadCache
         self._watches: WatchHandlers
         self._remote_exec: RemoteExecutor
@@ -231,6 +233,7 @@ class Agent:
         settings = self._http_settings(config)
         self._http = HttpServer(routes, listens(config), settings, self._runtime, metrics=self.metrics)
         self._dns = dns_servers(config, self._dns_resolver(config), self.metrics)
+        self._grpc = GrpcPorts(config, host, self._cluster.open_requests, self._cluster.grpc_tls_port)
         try:
             with ExitStack() as listening:
                 if audit is not None:
@@ -243,6 +246,8 @@ class Agent:
                     for dns in self._dns:
                         dns.listen()
                         listening.callback(dns.close)
+                    listening.callback(self._grpc.close)
+                    self._grpc.listen()
                 except BaseException:
                     self._cluster.close()
                     raise
@@ -278,6 +283,7 @@ class Agent:
             await nursery.start(self._read_cache.run)
             http = self._http
             nursery.start_soon(http.run)
+            nursery.start_soon(self._grpc.run)
             for dns in self._dns:
                 nursery.start_soon(dns.run)
             self._print_banner()
@@ -296,8 +302,11 @@ class Agent:
                 nursery.start_soon(partial(keep_running, "metrics sink", sender.run, is_over=is_over))
             nursery.start_soon(partial(keep_running, "watches", self._watches.run, is_over=is_over))
             if config.auto_reload_config:
-                tls = config.tls_https
-                pems = (Path(one) for one in (tls.cert_file, tls.key_file, tls.ca_file, tls.ca_path) if one)
+                files = [
+                    (one.cert_file, one.key_file, one.ca_file, one.ca_path)
+                    for one in (config.tls_https, config.tls_grpc)
+                ]
+                pems = dict.fromkeys(Path(one) for each in files for one in each if one)
                 nursery.start_soon(follow_files, (*config.sources, *pems), self._reload_or_log)
             self._is_serving = True
             await self._stop_asked.wait()
@@ -413,11 +422,13 @@ class Agent:
             new = await trio.to_thread.run_sync(self._load_again)
             watches = configured_watches(new.watches)
             tls = await trio.to_thread.run_sync(https_context, new.tls_https) if new.client_binds("https") else None
+            grpc_tls = await self._grpc.load_tls(new.tls_grpc)
             resolver = self._dns_resolver(new)
             self._cluster.tokens.reload(new.acl.tokens)  # first, because new services are registered with these tokens
             self._cluster.reload_certificate(new.tls_internal_rpc)
             await self._host.reload(new)  # the last step that can fail
             self._http.reload(self._http_settings(new), tls)
+            self._grpc.reload(grpc_tls)
             for dns in self._dns:
                 dns.reload(resolver)
             self._cluster.reload(new.limits)
@@ -435,6 +446,7 @@ class Agent:
     def _print_banner(self) -> None:
         config, ports = self._config, self._config.ports
         clients = " ".join(config.addresses.http or config.client_addresses)
+        xds = self._host.external.ports
         rows = {
             "Version": f"{VERSION} (Consul API {CONSUL_API_VERSION})",
             "Data plane": BuildInfo().data_plane,
@@ -443,6 +455,7 @@ class Agent:
             "Datacenter": config.datacenter,
             "Server": f"true (bootstrap_expect: {config.bootstrap_expect})" if config.server else "false",
             "Client addr": f"{clients} (HTTP: {ports.http}, HTTPS: {ports.https}, DNS: {ports.dns})",
+            **({"xDS ports": f"{xds[0]} (TLS: {xds[1]})"} if max(xds) > 0 else {}),
             "Cluster addr": f"{join_address((config.advertise_address, ports.serf_lan))}"
             + (f" (RPC: {ports.server})" if config.server else ""),
             "Gossip encryption": str(self._cluster.gossip.keyring is not None).lower(),

@@ -26,6 +26,7 @@ from agent.gossip.servers import (
 )
 from agent.gossip.wan import WanPool
 from agent.net.addresses import Address
+from agent.net.shared_port import SharedPort
 from agent.rpc import RpcPool
 from agent.rpc.port_tls import Peer, PortTls
 from agent.state.backend import Backend
@@ -86,6 +87,7 @@ class Cluster:
             key_folder=config.identity_folder,
             given=given_tls(config.tls_internal_rpc),
         )
+        self.grpc_tls_port = SharedPort()  # of xDS and peering
         self.servers.subscribe(self.port.tell)
         self._pool = RpcPool(
             runtime.random_source("rpc"), on_time=self._hear_time, tls=self.port, is_server=config.server

@@ -225,7 +225,7 @@ class ServerCluster(Cluster):
         context = Context(
             self._config, self._runtime, self.store, self.servers, self._writes.apply_here, self.raft.barrier
         )
-        port = PeeringPort(context, self.watches, self.leadership, self.gossip)
+        port = PeeringPort(context, self.watches, self.leadership, self.gossip, self.grpc_tls_port)
         manager = PeeringManager(context, port, self.watches, self._metrics)
         manager.serve_calls(self.backend)
         self._duties.add(manager.run)

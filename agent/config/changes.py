@@ -20,7 +20,9 @@ _OTHERS = {"default_intention_policy": "own_intention_policy", "encrypt": "gossi
 
 def is_reloaded(name: str) -> bool:
     """Return True if a reload applies changes to the key."""
-    return name in _RELOADED or KEYS[name].attribute.startswith(("dns.", "tls_https.", "tls_internal_rpc."))
+    return name in _RELOADED or KEYS[name].attribute.startswith(
+        ("dns.", "tls_grpc.", "tls_https.", "tls_internal_rpc.")
+    )
 
 
 def needs_restart(running: AgentConfig, new: AgentConfig) -> tuple[str, ...]:

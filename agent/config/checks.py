@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import cast, get_args
 
 from agent.config.given import Given
-from agent.config.tls import check_https, check_rpc
+from agent.config.tls import check_grpc, check_listener, check_rpc
 from agent.config.values import AgentConfig, LimitMode, Listener, Telemetry
 from agent.net.addresses import UNIX_PREFIX, split_address
 from agent.parsing.notices import refuse
@@ -61,7 +61,8 @@ def check(given: Given, config: AgentConfig) -> None:
     problem = meta_problem(config.node_meta)
     if problem:
         raise given.error("node_meta", problem)
-    check_https(given, config.tls_https)
+    check_listener(given, "tls.https", config.tls_https)
+    check_grpc(given, config.tls_grpc)
     check_rpc(given, config.tls_internal_rpc)
     try:
         room = ipaddress.IPv4Network(config.virtual_network).num_addresses >= VIRTUAL_ADDRESSES_MIN
@@ -182,7 +183,7 @@ def _check_ports(given: Given, config: AgentConfig) -> None:
     ):
         if low > high:
             raise given.error(f"ports.{name}_min_port", f"must not be greater than ports.{name}_max_port")
-    binds = [(name, bind) for name in _LISTENERS for bind in config.client_binds(name)]
+    binds = [(name, bind) for name in _LISTENERS if name != "grpc_tls" for bind in config.client_binds(name)]
     used: list[tuple[str, str, int]] = [(name, *bind) for name, bind in binds if not bind[0].startswith(UNIX_PREFIX)]
     used.append(("serf_lan", config.gossip_bind("lan"), ports.serf_lan))
     if config.server:

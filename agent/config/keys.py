@@ -34,7 +34,7 @@ def _tls(part: str, attribute: str) -> dict[str, Key]:
         versions = "Minimum TLS version: `TLSv1_2` or `TLSv1_3`."
         keys["tls_min_version"] = Key("text", versions, "tls_min_version")
     found = {f"tls.{part}.{name}": replace(key, attribute=f"{attribute}.{key.attribute}") for name, key in keys.items()}
-    if part != "https":
+    if part not in ("grpc", "https"):
         outgoing = Key("boolean", "Require TLS and a certificate from a trusted CA when connecting to servers.")
         hostname = Key(
             "boolean",
@@ -57,6 +57,7 @@ def _old_tls() -> dict[str, Key]:
 
 KEYS_OF_TLS = {
     **_tls("defaults", "tls_https"),
+    **_tls("grpc", "tls_grpc"),
     **_tls("https", "tls_https"),
     **_tls("internal_rpc", "tls_internal_rpc"),
 }
@@ -124,7 +125,10 @@ KEYS: dict[str, Key] = {
         "`config_file_service_registration`. `initial_management` sets a new cluster's first management token.",
     ),
     "addresses.dns": Key("addresses", "Bind addresses for DNS (default: `client_addr`).", "addresses.dns"),
-    "addresses.grpc": Key("addresses", "No effect: Mesh has no gRPC interface.", "addresses.grpc"),
+    "addresses.grpc": Key("addresses", "Bind addresses for plaintext xDS (default: `client_addr`).", "addresses.grpc"),
+    "addresses.grpc_tls": Key(
+        "addresses", "Bind addresses for xDS over TLS (default: `client_addr`).", "addresses.grpc_tls"
+    ),
     "addresses.http": Key(
         "addresses",
         "Bind addresses for the HTTP API, which may include `unix:///path` (default: `client_addr`).",
@@ -438,8 +442,10 @@ KEYS: dict[str, Key] = {
     "ports.dns": _port("dns", help="DNS port (UDP and TCP); -1 disables it."),
     "ports.expose_max_port": _port("expose_max_port", low=1, help="Highest port for checks exposed by sidecars."),
     "ports.expose_min_port": _port("expose_min_port", low=1, help="Lowest port for checks exposed by sidecars."),
-    "ports.grpc": _port("grpc", help="No effect: Mesh has no gRPC interface."),
-    "ports.grpc_tls": _port("grpc_tls", help="Port for [cluster peers](peering.md#port), on servers; -1 disables it."),
+    "ports.grpc": _port("grpc", help="Port for plaintext [xDS](xds.md#ports); -1 disables it."),
+    "ports.grpc_tls": _port(
+        "grpc_tls", help="Port for [xDS over TLS](xds.md#ports) and [cluster peers](peering.md#port); -1 disables it."
+    ),
     "ports.http": _port("http", help="HTTP API port; -1 disables it."),
     "ports.https": _port("https", help="HTTPS API port; -1 disables it."),
     "ports.probe": _port("probe", help="Port for [health probes](../how-to/containers.md) (HTTP); -1 disables it."),

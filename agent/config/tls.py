@@ -25,15 +25,16 @@ CIPHER_SUITES: Mapping[str, str] = {
     for signature in ("ECDSA", "RSA")
     for cipher, name in _CIPHERS.items()
 }
-_DEFAULTS, _HTTPS, _RPC = "tls.defaults.", "tls.https.", "tls.internal_rpc."
+_DEFAULTS, _GRPC, _HTTPS, _RPC = "tls.defaults.", "tls.grpc.", "tls.https.", "tls.internal_rpc."
 _CHECKS = ("verify_incoming", "verify_outgoing", "verify_server_hostname")
 
 
 def inherit_defaults(given: Given) -> None:
-    """Copy `tls.defaults` and the legacy top-level TLS keys into unset keys of `tls.https` and `tls.internal_rpc`.
+    """Copy `tls.defaults` and the legacy top-level TLS keys into the unset keys of each listener.
 
     Agents get their RPC certificates automatically. The defaults therefore apply to `internal_rpc` only if a `verify_*`
-    default is true or an `internal_rpc` key is set.
+    default is true or an `internal_rpc` key is set. They apply to `grpc` only if one of its keys or its port is set,
+    so that a certificate for HTTPS does not open another port.
     """
     for old, place in OLD_TLS_NAMES.items():
         if old in given.values:
@@ -41,9 +42,14 @@ def inherit_defaults(given: Given) -> None:
             del given.values[old]
     concerns_rpc = any(given.values.get(_DEFAULTS + check) for check in _CHECKS)
     concerns_rpc |= any(key.startswith(_RPC) for key in given.values)
+    has_certificate = all(given.values.get(_DEFAULTS + name) for name in ("cert_file", "key_file"))
+    concerns_grpc = has_certificate and "ports.grpc_tls" in given.values
+    concerns_grpc |= any(key.startswith(_GRPC) for key in given.values)
     for key in [key for key in given.values if key.startswith(_DEFAULTS)]:
         name = key.removeprefix(_DEFAULTS)
         _inherit(given, key, _HTTPS + name)
+        if concerns_grpc:
+            _inherit(given, key, _GRPC + name)
         if concerns_rpc:
             _inherit(given, key, _RPC + name)
         del given.values[key]
@@ -73,18 +79,26 @@ def openssl_ciphers(suites: str) -> str:
     return ":".join(CIPHER_SUITES[name] for name in names)
 
 
-def check_https(given: Given, listener: TlsListener) -> None:
-    """Raise ConfigError if the `tls.https` settings are invalid. The files are not read here."""
+def check_listener(given: Given, section: str, listener: TlsListener) -> None:
+    """Raise ConfigError if the settings in `section` are invalid. The files are not read here."""
     if listener.tls_min_version not in TLS_VERSIONS:
         text = f"{listener.tls_min_version!r} is not one of {', '.join(TLS_VERSIONS)}"
-        raise given.error("tls.https.tls_min_version", text)
+        raise given.error(f"{section}.tls_min_version", text)
     try:
         is_choice = bool(openssl_ciphers(listener.tls_cipher_suites))
     except ConfigError as error:
-        raise given.error("tls.https.tls_cipher_suites", str(error)) from None
+        raise given.error(f"{section}.tls_cipher_suites", str(error)) from None
     if is_choice and listener.tls_min_version == "TLSv1_3":
         raise given.error(
-            "tls.https.tls_cipher_suites", "cipher suites cannot be configured for TLS 1.3; remove this key"
+            f"{section}.tls_cipher_suites", "cipher suites cannot be configured for TLS 1.3; remove this key"
         )
     if listener.verify_incoming and not (listener.ca_file or listener.ca_path):
-        raise given.error("tls.https.verify_incoming", "needs tls.https.ca_file or ca_path to verify clients")
+        raise given.error(f"{section}.verify_incoming", f"needs {section}.ca_file or ca_path to verify clients")
+
+
+def check_grpc(given: Given, listener: TlsListener) -> None:
+    """Raise ConfigError if the `tls.grpc` settings are invalid, or would have no effect without a certificate."""
+    check_listener(given, "tls.grpc", listener)
+    if listener != TlsListener() and not (listener.cert_file and listener.key_file):
+        key = next(key for key in given.values if key.startswith(_GRPC))
+        raise given.error(key, "needs tls.grpc.cert_file and tls.grpc.key_file, or those of tls.defaults")

@@ -10,7 +10,6 @@ snapshot_agent.google_storage
 _LATER = """
 acl_agent_master_token acl_agent_token acl_default_policy acl_down_policy acl_enable_key_list_policy acl_master_token
 acl_replication_token acl_token acl_ttl enable_acl_replication
-addresses.grpc_tls
 allow_write_http_from auto_config auto_encrypt.dns_san auto_encrypt.ip_san
 cache
 connect.enable_serverless_plugin
@@ -33,7 +32,7 @@ telemetry.circonus_check_force_metric_activation telemetry.circonus_check_id
 telemetry.circonus_check_instance_id telemetry.circonus_check_search_tag telemetry.circonus_check_tags
 telemetry.circonus_submission_interval telemetry.circonus_submission_url telemetry.disable_compat_1.9
 telemetry.disable_per_tenancy telemetry.enable_host_metrics
-tls.grpc
+tls.grpc.use_auto_cert
 tls.https.verify_outgoing tls.https.verify_server_hostname tls_cipher_suites tls_min_version
 tls_prefer_server_cipher_suites
 ui_config.dir ui_dir

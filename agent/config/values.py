@@ -25,10 +25,11 @@ DefaultPolicy = Literal["allow", "deny"]
 LimitMode = Literal["disabled", "permissive", "enforcing"]
 
 PORT_OFF = -1
+DEV_GRPC_PORT = 8502  # as in Consul
 PEERING_PORT = 8503  # as in Consul
 ROOT_CHANGE_SPREAD_S = 30.0  # as in Consul
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
-Listener = Literal["dns", "http", "https", "grpc", "probe"]
+Listener = Literal["dns", "http", "https", "grpc", "grpc_tls", "probe"]
 
 
 class Ports(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,7 +40,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     https: int = PORT_OFF
     grpc: int = PORT_OFF
     probe: int = PORT_OFF
-    grpc_tls: int = PEERING_PORT  # servers listen on it only once the cluster has a peering
+    grpc_tls: int = PEERING_PORT  # open only with a certificate for xDS, or on the servers of a cluster with a peering
     serf_lan: int = 8301
     serf_wan: int = 8302
     server: int = 8300
@@ -56,6 +57,7 @@ class Addresses(msgspec.Struct, frozen=True, kw_only=True):
     http: tuple[str, ...] = ()  # may include `unix:///path`
     https: tuple[str, ...] = ()
     grpc: tuple[str, ...] = ()
+    grpc_tls: tuple[str, ...] = ()  # for xDS; peering uses `bind_address`
     probe: tuple[str, ...] = ()  # empty: `AgentConfig.public_address`
 
 
@@ -259,6 +261,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits = Limits()
     backups: BackupSchedule = BackupSchedule()
     tls_https: TlsListener = TlsListener()
+    tls_grpc: TlsListener = TlsListener()
     tls_internal_rpc: RpcTls = RpcTls()
     response_headers: dict[str, str] = {}
     blocked_endpoints: tuple[str, ...] = ()
@@ -328,7 +331,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
         port: int = getattr(self.ports, listener)
         otherwise = (self.public_address,) if listener == "probe" else self.client_addresses
         addresses: tuple[str, ...] = getattr(self.addresses, listener) or otherwise
-        return () if port == PORT_OFF else tuple((address, port) for address in addresses)
+        is_off = port == PORT_OFF or (listener == "grpc_tls" and not self.tls_grpc.cert_file)
+        return () if is_off else tuple((address, port) for address in addresses)
 
     def __repr__(self) -> str:
         """Omit the gossip key and anything that may contain tokens, because the result appears in logs."""
@@ -345,7 +349,7 @@ DEV_PRESET: dict[str, object] = {
     "bind_address": "127.0.0.1",
     "log_level": "DEBUG",
     "proxy_workers": 1,
-    "ports": Ports(grpc=8502),
+    "ports": Ports(grpc=DEV_GRPC_PORT),
     "gossip_lan": DEV,
     "gossip_wan": replace(WAN, gossip_interval_s=0.1, leave_propagate_s=0.0),
     "raft": RaftSettings(heartbeat_interval_s=0.035, election_timeout_s=0.15, lease_s=0.1),

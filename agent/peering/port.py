@@ -1,4 +1,7 @@
-"""A server's peering port. It is closed until the cluster has a peering, and serves nothing but peering streams."""
+"""A server's peering port. It accepts no peers until the cluster has a peering.
+
+If the server has xDS over TLS, both share the port, and a connection's SNI selects the protocol.
+"""
 
 import errno
 import logging
@@ -17,6 +20,7 @@ from agent.gossip.driver import GossipDriver
 from agent.gossip.servers import PEERING_PORT_TAG
 from agent.net.addresses import join_address
 from agent.net.reasons import reason_of
+from agent.net.shared_port import SharedPort
 from agent.peering.connection import HANDSHAKE_S, Connection, is_loopback, tls_context, within
 from agent.peering.context import Context
 from agent.raft.leadership import Leadership
@@ -27,8 +31,9 @@ from agent.state.watches import Watches
 from agent.system.gate import HANDSHAKES
 from agent.system.memory_files import as_path
 from mesh.ca.agents import key_pem, new_key, self_signed
+from mesh.client_hello import ClientHelloParser, InvalidClientHello
 from mesh.errors import MeshError, NoLeader, ProtocolError, Refused, Unreachable
-from mesh.model.peering import PEERINGS_MAX, Peering
+from mesh.model.peering import PEERINGS_MAX, Peering, is_peering_server_name
 from mesh.peering.handshake import authenticate
 from mesh.peering.messages import Greeting, Hello, Refusal
 from mesh.state.watch import PEERINGS
@@ -47,7 +52,9 @@ Serve = Callable[[Connection, Peering, str, Greeting], Awaitable[None]]
 class PeeringPort:
     """The listener. The leader authenticates its connections, and a follower relays them without decrypting."""
 
-    def __init__(self, context: Context, watches: Watches, leadership: Leadership, gossip: GossipDriver) -> None:
+    def __init__(
+        self, context: Context, watches: Watches, leadership: Leadership, gossip: GossipDriver, shared: SharedPort
+    ) -> None:
         self._config = context.config
         self._runtime = context.runtime
         self._store = context.store
@@ -55,6 +62,7 @@ class PeeringPort:
         self._watches = watches
         self._leadership = leadership
         self._gossip = gossip
+        self._shared = shared
         self._nursery: trio.Nursery | None = None
         self._opening = trio.Lock()
         self._unauthenticated: dict[trio.CancelScope, str] = {}  # the client's IP address; oldest first
@@ -85,29 +93,34 @@ class PeeringPort:
                 return
             if self._nursery is None:
                 raise NoLeader("this server is still starting")
-            listeners = await self._listen()
-            self.number = int(listeners[0].socket.getsockname()[1])
-            self._nursery.start_soon(trio.serve_listeners, self._handle, listeners)
+            self.number = await self._listen(self._nursery)
             self._gossip.set_tags({**self._gossip.local_member().tags, PEERING_PORT_TAG: str(self.number)})
             _LOG.info("listening for peers on %s", join_address((self._config.bind_address, self.number)))
 
-    async def _listen(self) -> list[trio.SocketListener]:
+    async def _listen(self, nursery: trio.Nursery) -> int:
         host, port, node = self._config.bind_address, self._config.ports.grpc_tls, self._config.node_name
         if port == PORT_OFF:
             raise Refused(f"the server {node} accepts no peers, because its ports.grpc_tls is -1; set it to a port")
         try:
+            if self._shared.number:
+                self._shared.add((host,), port, self._handle)
+                return self._shared.number
             try:
-                return await trio.open_tcp_listeners(port, host=host)
+                listeners = await trio.open_tcp_listeners(port, host=host)
             except OSError as error:
                 if port != PEERING_PORT or error.errno != errno.EADDRINUSE:
                     raise
-            _LOG.warning("the peering port %d is in use, so a free one is chosen; set ports.grpc_tls to fix one", port)
-            return await trio.open_tcp_listeners(0, host=host)
+                _LOG.warning(
+                    "the peering port %d is in use, so a free one is chosen; set ports.grpc_tls to fix one", port
+                )
+                listeners = await trio.open_tcp_listeners(0, host=host)
         except OSError as error:
             where = join_address((host, port))
             raise Refused(
                 f"the server {node} cannot listen for peers on {where}: {reason_of(error)}; change ports.grpc_tls"
             ) from error
+        nursery.start_soon(trio.serve_listeners, self._handle, listeners)
+        return int(listeners[0].socket.getsockname()[1])
 
     @cached_property
     def _identity(self) -> tuple[ssl.SSLContext, bytes]:
@@ -120,18 +133,23 @@ class PeeringPort:
             context.load_cert_chain(path)
         return context, ssl.PEM_cert_to_DER_cert(pem)
 
-    async def _handle(self, plain: trio.SocketStream) -> None:
+    async def _handle(self, plain: trio.SocketStream, received: bytes = b"") -> None:
         client, scope = "", trio.CancelScope()
         try:
             with scope:
                 client = plain.socket.getpeername()[0]
                 self._admit(scope, client)
                 with within(HANDSHAKE_S):
-                    first = await receive_exactly(plain, 1)
-                if self._leadership.is_leader:
-                    await self._serve(plain, first, scope, client)
-                elif first == TLS_RECORD:
-                    await self._relay(plain)
+                    received, is_peer = received or await receive_exactly(plain, 1), True
+                    if self._shared.number and received != _RELAYED:
+                        received, is_peer = await _read_hello(plain, received)
+                if not is_peer:
+                    self._unauthenticated.pop(scope, None)
+                    await self._shared.dispatch(plain, received, skipping=self._handle)
+                elif self._leadership.is_leader:
+                    await self._serve(plain, received, scope, client)
+                elif received.startswith(TLS_RECORD):
+                    await self._relay(plain, received)
         except (MeshError, OSError) as error:
             _LOG.debug("closed the peering connection from %s: %s", client, error)
         except Exception:
@@ -172,14 +190,14 @@ class PeeringPort:
         self._unauthenticated.pop(scope, None)
         await serve(connection, peering, secret, request)
 
-    async def _relay(self, plain: trio.SocketStream) -> None:
+    async def _relay(self, plain: trio.SocketStream, received: bytes) -> None:
         leader = self._servers.get(self._leadership.leader_id or "")
         if leader is None or not leader.peering_port:
             raise NoLeader("no leader listens for peers")
         with within(HANDSHAKE_S):
             onward = await trio.open_tcp_stream(leader.address[0], leader.peering_port)
         try:
-            await send_all(onward, _RELAYED + TLS_RECORD)
+            await send_all(onward, _RELAYED + received)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_copy, plain, onward, nursery.cancel_scope)
                 nursery.start_soon(_copy, onward, plain, nursery.cancel_scope)
@@ -188,6 +206,20 @@ class PeeringPort:
                 nursery.cancel_scope.cancel()
         finally:
             await close_quietly(onward)
+
+
+async def _read_hello(plain: trio.SocketStream, received: bytes) -> tuple[bytes, bool]:
+    """Read the rest of a ClientHello. Return all bytes so far, and True if they are from a peer."""
+    parser, data = ClientHelloParser(), received
+    try:
+        while (hello := parser.feed(data)) is None:
+            data = await plain.receive_some()
+            if not data:
+                raise Unreachable("the client closed the connection")
+            received += data
+    except InvalidClientHello:
+        return received, False
+    return received, is_peering_server_name(hello.server_name)
 
 
 async def _copy(source: trio.SocketStream, sink: trio.SocketStream, scope: trio.CancelScope) -> None:

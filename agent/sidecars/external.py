@@ -28,10 +28,13 @@ class ExternalProxy(NamedTuple):
 
 
 class ExternalStatus(NamedTuple):
-    """The number of a proxy's open xDS streams, and the problems that they have reported."""
+    """The state of a proxy's open xDS streams. `is_synced` is true if Envoy has responded to every update."""
 
     streams: int = 0
     problems: tuple[str, ...] = ()
+    approximations: tuple[str, ...] = ()
+    envoy_versions: tuple[str, ...] = ()
+    is_synced: bool = False
 
 
 class ExternalProxies:

@@ -84,6 +84,12 @@ def peering_server_name(datacenter: str, trust_domain: str) -> str:
     return f"server.{datacenter}.peering.{trust_domain}"
 
 
+def is_peering_server_name(name: str) -> bool:
+    """Return True if `name` has the form of `peering_server_name`, for any cluster."""
+    labels = name.split(".")
+    return len(labels) > 3 and (labels[0], labels[2]) == ("server", "peering")
+
+
 def exports_by_peer(entry: ConfigEntry | None) -> Mapping[str, Mapping[str, str]]:
     """Return the services that an `exported-services` entry lists for each peer, by case-folded name, with any `*`."""
     found: dict[str, dict[str, str]] = {}

@@ -1,0 +1,139 @@
+"""The aggregated discovery service (ADS): the driver of a `mesh.xds` stream for each connected Envoy."""
+
+import logging
+from typing import Final
+
+import trio
+
+from agent.services.local_state import LocalState
+from agent.sidecars.external import ExternalProxies
+from agent.system.gate import WAKE_UPS
+from agent.xds.access import Access
+from agent.xds.encoding import encode_response, printable, request_of
+from agent.xds.grpc import Call, GrpcError, Status
+from agent.xds.protos import Message, parse
+from agent.xds.proxy import Client, ServedProxy
+from mesh.acl.tenants import owner_of
+from mesh.errors import LimitExceeded, MeshError, NotFound
+from mesh.model.catalog import Service
+from mesh.names import fold
+from mesh.xds.stream import ACK_S
+
+_LOG = logging.getLogger("mesh.xds")
+
+STREAMS_MAX: Final = 4  # for one proxy; during a hot restart, the old and the new Envoy both have one
+LAST_UPDATE_S: Final = 5.0  # for Envoy to close the listeners of a proxy that is no longer external
+_REQUEST: Final = "envoy.service.discovery.v3.DeltaDiscoveryRequest"
+
+
+class DiscoveryService:
+    """The handler of `DeltaAggregatedResources`."""
+
+    def __init__(self, state: LocalState, external: ExternalProxies, access: Access) -> None:
+        self._state = state
+        self._external = external
+        self._access = access
+        self._proxies: dict[str, ServedProxy] = {}
+        external.subscribe(self._changed)
+        state.subscribe(self._registrations_changed)
+
+    def _changed(self, proxy_id: str) -> None:
+        if proxy_id in self._proxies:
+            for client in self._proxies[proxy_id].clients:
+                client.wake.set()
+
+    def _registrations_changed(self) -> None:
+        """Wake the streams that still wait for their first configuration, because it may never arrive now."""
+        for proxy_id in self._proxies.keys() - self._external.ids:
+            self._changed(proxy_id)
+
+    async def stream(self, call: Call) -> None:
+        """Serve one stream until the client, its token or its proxy goes away."""
+        first = parse(_REQUEST, await self._access.first_message(call))
+        async with self._access.authorized(call, first.node.id) as registration:
+            proxy_id = registration.service_id
+            if not self._external.owners.is_external(proxy_id):
+                raise self._not_external(proxy_id)
+            client = Client(_version(first.node))
+            client.stream.receive_request(request_of(first), trio.current_time())
+            proxy = self._proxies.setdefault(proxy_id, ServedProxy(proxy_id, self._external))
+            if len(proxy.clients) >= STREAMS_MAX:
+                raise LimitExceeded(f"{STREAMS_MAX} Envoys are already connected for the proxy {proxy_id!r}")
+            proxy.clients.append(client)
+            _LOG.info("proxy %s: Envoy %s has connected", proxy_id, client.version)
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(_receive, call, client, nursery.cancel_scope)
+                    await self._serve(call, registration, proxy, client)
+            finally:
+                _LOG.info("proxy %s: the stream of Envoy %s has ended", proxy_id, client.version)
+                proxy.clients.remove(client)
+                proxy.report()
+                if not proxy.clients:
+                    del self._proxies[proxy_id]
+
+    async def _serve(self, call: Call, registration: Service, proxy: ServedProxy, client: Client) -> None:
+        proxy_id, stream = registration.service_id, client.stream
+        has_resources = False
+        while True:
+            client.wake = trio.Event()
+            await WAKE_UPS.enter()  # a new CA root wakes every stream
+            await self._access.require(call, registration)
+            source = self._external.get(proxy_id)
+            if source is not None:
+                if fold(source.sidecar.service) != owner_of(registration):
+                    raise GrpcError(Status.UNAVAILABLE, f"the proxy {proxy_id!r} now belongs to another service")
+                stream.receive_snapshot(await proxy.snapshot(source))
+                has_resources = True
+            elif not self._external.owners.is_external(proxy_id):
+                break
+            await _send(call, client)
+            proxy.report()
+            with trio.move_on_at(stream.next_deadline()):
+                await client.wake.wait()
+        if has_resources:
+            # Nomad deregisters a service before its `shutdown_delay`, in which requests in flight still need upstreams.
+            stream.receive_snapshot(proxy.last_snapshot(keeps_upstreams=self._state.service(proxy_id) is None))
+            await _flush(call, client)
+        raise self._not_external(proxy_id)
+
+    def _not_external(self, proxy_id: str) -> MeshError:
+        if self._state.service(proxy_id) is None:
+            return NotFound(f"the proxy {proxy_id!r} was deregistered")
+        return GrpcError(
+            Status.FAILED_PRECONDITION,
+            f"the agent's workers run the proxy {proxy_id!r}; start Envoy with `mesh connect envoy` to take it over",
+        )
+
+
+async def _receive(call: Call, client: Client, scope: trio.CancelScope) -> None:
+    while (data := await call.receive()) is not None:
+        client.stream.receive_request(request_of(parse(_REQUEST, data)), trio.current_time())
+        client.wake.set()
+    scope.cancel()
+
+
+async def _send(call: Call, client: Client) -> None:
+    client.stream.handle_timer(trio.current_time())
+    if client.stream.is_unresponsive:
+        raise GrpcError(Status.DEADLINE_EXCEEDED, f"Envoy has not acknowledged a response for {ACK_S:g} s")
+    for response in client.stream.take_outputs(trio.current_time()):
+        await call.send(encode_response(response))
+
+
+async def _flush(call: Call, client: Client) -> None:
+    """Send the current snapshot, and wait until Envoy has acknowledged it."""
+    with trio.move_on_after(LAST_UPDATE_S):
+        while True:
+            client.wake = trio.Event()
+            await _send(call, client)
+            if client.stream.is_synced:
+                return
+            await client.wake.wait()
+
+
+def _version(node: Message) -> str:
+    if node.HasField("user_agent_build_version"):
+        number = node.user_agent_build_version.version
+        return f"{number.major_number}.{number.minor_number}.{number.patch}"
+    return printable(node.user_agent_version[:32]) or "(unknown version)"

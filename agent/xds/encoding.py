@@ -1,0 +1,95 @@
+"""The conversion between the values of `mesh.xds` and protobuf."""
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from agent.system.turn import Turn
+from agent.xds.protos import Message, from_dict, message_class
+from mesh.envoy.resources import CLUSTER, ENDPOINTS, EXTENSION, LISTENER, ROUTES, SECRET, Json, Resources
+from mesh.errors import InvalidRequest
+from mesh.xds.messages import Request, Resource, Response, Snapshot, version_of
+
+DeltaRequest: Final = message_class("envoy.service.discovery.v3.DeltaDiscoveryRequest")
+DeltaResponse: Final = message_class("envoy.service.discovery.v3.DeltaDiscoveryResponse")
+NOUNS: Final = {
+    SECRET: "secret", CLUSTER: "cluster", ENDPOINTS: "endpoints of", EXTENSION: "filter", LISTENER: "listener",
+    ROUTES: "route configuration",
+}  # fmt: skip
+_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY.*", re.DOTALL)
+
+
+def printable(text: str) -> str:
+    """Return a client's text as one line for logs and reports. Envoy may quote a whole resource, with its key."""
+    words = _PRIVATE_KEY.sub("(private key)", text).split()
+    return "".join(character if character.isprintable() else "?" for character in " ".join(words))
+
+
+def request_of(message: Message) -> Request:
+    """Convert a DeltaDiscoveryRequest."""
+    return Request(
+        message.type_url,
+        tuple(message.resource_names_subscribe),
+        tuple(message.resource_names_unsubscribe),
+        dict(message.initial_resource_versions),
+        message.response_nonce,
+        message.error_detail.message if message.HasField("error_detail") else None,
+    )
+
+
+def encode_response(response: Response) -> bytes:
+    """Encode a DeltaDiscoveryResponse."""
+    message = DeltaResponse(type_url=response.type_url, nonce=response.nonce, removed_resources=response.removed)
+    for name, resource in response.resources.items():
+        packed = message.resources.add(name=name, version=resource.version).resource
+        packed.type_url, packed.value = response.type_url, resource.body
+    return bytes(message.SerializeToString())
+
+
+class _Encoded(NamedTuple):
+    """The resources of one type, with the values that they were encoded from and the reasons of those that failed."""
+
+    values: Mapping[str, Json]
+    resources: dict[str, Resource]
+    problems: dict[str, str]
+
+
+class Encoder:
+    """The encoder of one proxy's resources. It encodes only those that have changed since its last call."""
+
+    def __init__(self) -> None:
+        self._types: dict[str, _Encoded] = {}
+
+    @property
+    def problems(self) -> list[str]:
+        """A description of each resource that is not valid protobuf, which only an override can cause."""
+        return [
+            f"the {NOUNS[type_url]} {name!r} is invalid and is not sent to Envoy: {printable(reason)}"
+            for type_url, encoded in self._types.items()
+            for name, reason in encoded.problems.items()
+        ]
+
+    async def encode(self, resources: Resources) -> Snapshot:
+        """Return the encoded resources. Other tasks run meanwhile."""
+        turn = Turn()
+        for type_url, values in resources.by_type.items():
+            former = self._types.get(type_url) or _Encoded({}, {}, {})
+            if former.values is not values:
+                self._types[type_url] = await _encode(type_url, values, former, turn)
+        return {type_url: encoded.resources for type_url, encoded in self._types.items()}
+
+
+async def _encode(type_url: str, values: Mapping[str, Json], former: _Encoded, turn: Turn) -> _Encoded:
+    encoded = _Encoded(values, {}, {})
+    for name, value in values.items():
+        if former.values.get(name) is value and name not in former.problems:
+            encoded.resources[name] = former.resources[name]
+            continue
+        body = None
+        try:
+            body = from_dict(type_url, value).SerializeToString(deterministic=True)
+        except InvalidRequest as error:
+            encoded.problems[name] = str(error)
+        encoded.resources[name] = Resource(version_of(value), body)
+        await turn.share()
+    return encoded

@@ -1,0 +1,96 @@
+"""The state that all xDS streams of one proxy share: its encoded resources, and the status that operators see."""
+
+import logging
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from agent.sidecars.external import ExternalProxies, ExternalProxy, ExternalStatus
+from agent.xds.encoding import NOUNS, Encoder, printable
+from mesh.envoy.options import options_for
+from mesh.envoy.render import render
+from mesh.envoy.resources import LISTENER, Resources
+from mesh.xds.messages import Snapshot
+from mesh.xds.stream import DeltaStream
+
+_LOG = logging.getLogger("mesh.xds")
+
+PROBLEMS_MAX: Final = 20  # that are reported for one proxy
+
+
+@dataclass(eq=False)
+class Client:
+    """One connected Envoy. `wake` is set when its stream may have something to send."""
+
+    version: str
+    stream: DeltaStream = field(default_factory=DeltaStream)
+    wake: trio.Event = field(default_factory=trio.Event)
+
+
+class ServedProxy:
+    """A proxy with at least one stream. Nothing is rendered for the others."""
+
+    def __init__(self, proxy_id: str, external: ExternalProxies) -> None:
+        self.clients: list[Client] = []
+        self._id = proxy_id
+        self._external = external
+        self._encoder = Encoder()
+        self._rendering = trio.Lock()
+        self._source: ExternalProxy | None = None
+        self._resources: Resources | None = None
+        self._snapshot: Snapshot = {}
+        self._logged: set[str] = set()
+
+    async def snapshot(self, source: ExternalProxy) -> Snapshot:
+        """Return the resources for a configuration."""
+        async with self._rendering:
+            if source is not self._source:
+                resources = render(source.sidecar, options_for(source.proxy, source.settings), self._resources)
+                self._snapshot = await self._encoder.encode(resources)
+                self._source, self._resources = source, resources
+            return self._snapshot
+
+    def last_snapshot(self, *, keeps_upstreams: bool) -> Snapshot:
+        """Return the current resources without listeners, or with only those of a sidecar's upstreams."""
+        listeners = {}
+        if keeps_upstreams and self._resources and self._source and not self._source.sidecar.gateway:
+            outbound = (
+                name for name, one in self._resources.listeners.items() if one.get("traffic_direction") == "OUTBOUND"
+            )
+            listeners = {name: self._snapshot[LISTENER][name] for name in outbound}
+        return {**self._snapshot, LISTENER: listeners}
+
+    def report(self) -> None:
+        """Publish the proxy's status, and log what is new in it."""
+        if not self.clients:
+            self._external.set_status(self._id, ExternalStatus())
+            return
+        problems = self._problems()
+        approximations = tuple(map(str, self._resources.approximations)) if self._resources else ()
+        for text in (*problems, *approximations):
+            if text not in self._logged:
+                _LOG.warning("proxy %s: %s", self._id, text)
+        self._logged = {*problems, *approximations}
+        status = ExternalStatus(
+            streams=len(self.clients),
+            problems=problems,
+            approximations=approximations,
+            envoy_versions=tuple(client.version for client in self.clients),
+            is_synced=self._source is self._external.get(self._id)
+            and all(client.stream.is_synced for client in self.clients),
+        )
+        self._external.set_status(self._id, status)
+
+    def _problems(self) -> tuple[str, ...]:
+        problems = self._encoder.problems
+        if len(self.clients) > 1:
+            problems.append(
+                f"{len(self.clients)} Envoys are connected for this proxy; unless one is replacing the other, stop one"
+            )
+        rejections = sorted({one for client in self.clients for one in client.stream.rejections})
+        problems += [
+            f"Envoy rejected the {NOUNS[one.type_url]} {one.name!r}: {printable(one.reason)}"
+            for one in rejections[:PROBLEMS_MAX]
+        ]
+        return tuple(problems[:PROBLEMS_MAX])
