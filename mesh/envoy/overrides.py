@@ -1,0 +1,134 @@
+"""Consul's escape hatches: listeners and clusters that a registration gives in Envoy's JSON.
+
+An override that cannot be used is reported, and the generated resource stays.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.http import CONNECTION_MANAGER
+from mesh.envoy.listeners import PUBLIC_LISTENER
+from mesh.envoy.resources import Json
+from mesh.proxy.sidecar_config import LOCAL_APPLICATION
+
+_NOT_APPLIED: Final = "the override is not applied"
+_ROUTER: Final = "envoy.filters.http.router"
+_TCP_PROXY: Final = "envoy.filters.network.tcp_proxy"
+
+
+def parse_override(builder: Builder, config: Mapping[str, object], key: str) -> Json | None:
+    """Return the message that a key of `config` has as JSON, or None if it has none or an invalid one.
+
+    The names of the message's own fields are converted from camel case, which protobuf's JSON also allows.
+    """
+    given = config.get(key)
+    if not given:
+        return None
+    try:
+        parsed = msgspec.json.decode(given) if isinstance(given, str) else given
+    except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
+        builder.approximate(f"{key} is not valid JSON ({error})", _NOT_APPLIED)
+        return None
+    if not isinstance(parsed, dict):
+        builder.approximate(f"{key} is not a JSON object", _NOT_APPLIED)
+        return None
+    return {name: value for name, value in _fields(parsed).items() if name != "@type"}
+
+
+def _fields(message: object) -> Json:
+    """Return a message with the names of its fields in snake case. Raise TypeError if it is no object."""
+    if not isinstance(message, dict):
+        raise TypeError
+    return {re.sub("[A-Z]", lambda found: f"_{found[0].lower()}", name): value for name, value in message.items()}
+
+
+def _named(builder: Builder, config: Mapping[str, object], key: str) -> Json | None:
+    message = parse_override(builder, config, key)
+    if message is not None and not (isinstance(message.get("name"), str) and message["name"]):
+        builder.approximate(f"{key} has no name", _NOT_APPLIED)
+        return None
+    return message
+
+
+def override_upstream(builder: Builder, config: Mapping[str, object], listener: str, cluster: str) -> None:
+    """Apply an upstream's `envoy_listener_json` and `envoy_cluster_json`. `cluster` is that of its default target."""
+    if (given := _named(builder, config, "envoy_listener_json")) is not None:
+        del builder.listeners[listener]
+        builder.listeners[given["name"]] = given
+    _override_cluster(builder, config, "envoy_cluster_json", cluster)
+
+
+def override_inbound(builder: Builder) -> None:
+    """Apply `envoy_local_cluster_json` and `envoy_public_listener_json`."""
+    config, key = builder.options.config, "envoy_public_listener_json"
+    _override_cluster(builder, config, "envoy_local_cluster_json", LOCAL_APPLICATION)
+    name = next((one for one in builder.listeners if one.startswith(f"{PUBLIC_LISTENER}:")), None)
+    if name is None or (given := _named(builder, config, key)) is None:
+        return
+    generated = builder.listeners[name]["filter_chains"]
+    if len(generated) != 1:
+        builder.approximate(f"{key} with permissive mTLS or several ports", _NOT_APPLIED)
+        return
+    try:
+        secured = {**given, "filter_chains": [_secured(one, generated[0]) for one in given.get("filter_chains") or ()]}
+        if "default_filter_chain" in given:
+            secured["default_filter_chain"] = _secured(given["default_filter_chain"], generated[0])
+    except TypeError:
+        builder.approximate(f"{key} has an invalid filter chain", _NOT_APPLIED)
+    except _CannotAuthorize:
+        builder.approximate(f"{key} has a filter chain without HTTP, but the service's protocol is HTTP", _NOT_APPLIED)
+    else:
+        del builder.listeners[name]
+        builder.listeners[given["name"]] = secured
+
+
+class _CannotAuthorize(Exception):
+    """A filter chain has no place for the HTTP filters that authorize requests."""
+
+
+def _secured(given: object, generated: Json) -> Json:
+    """Return a chain of the public listener with the generated chain's mTLS and authorization before its filters."""
+    chain = _fields(given)
+    filters = [_fields(one) for one in chain.get("filters") or ()]
+    *network, last = generated["filters"]
+    if last["name"] == CONNECTION_MANAGER:
+        if not any(map(_is_connection_manager, filters)):
+            raise _CannotAuthorize
+        filters = [_secured_manager(one, last["typed_config"]) if _is_connection_manager(one) else one for one in filters]
+    elif last["name"] != _TCP_PROXY or last["typed_config"].get("cluster") != LOCAL_APPLICATION:
+        return generated  # it closes every connection
+    return {**chain, "transport_socket": generated["transport_socket"], "filters": [*network, *filters]}
+
+
+def _is_connection_manager(network_filter: Json) -> bool:
+    return str(_fields(network_filter.get("typed_config", {})).get("@type")).endswith(".HttpConnectionManager")
+
+
+def _secured_manager(network_filter: Json, generated: Json) -> Json:
+    manager = _fields(network_filter["typed_config"])
+    ours = [one for one in generated["http_filters"] if one["name"] != _ROUTER]
+    names = {one["name"] for one in ours}
+    theirs = [one for one in manager.get("http_filters") or () if _fields(one).get("name") not in names]
+    # Rules must see the path that the application gets.
+    paths = {key: generated[key] for key in ("normalize_path", "merge_slashes", "path_with_escaped_slashes_action")}
+    return {**network_filter, "typed_config": {**manager, **paths, "http_filters": [*ours, *theirs]}}
+
+
+def _override_cluster(builder: Builder, config: Mapping[str, object], key: str, name: str) -> None:
+    """Replace a generated cluster. Its name and its TLS stay, because routes refer to it and peers are verified."""
+    generated = builder.clusters.get(name)
+    if generated is None or (given := parse_override(builder, config, key)) is None:
+        return
+    tls = {field: generated[field] for field in ("transport_socket", "transport_socket_matches") if field in generated}
+    if tls:
+        given.pop("transport_socket_matches", None)
+    builder.clusters[name] = {**given, **tls, "name": name}
+    own = given.get("name")
+    if isinstance(own, str) and own and own not in builder.clusters:  # an overridden listener may refer to this name
+        builder.clusters[own] = {**given, **tls}
+        if name in builder.endpoints:
+            builder.endpoints[own] = {**builder.endpoints[name], "cluster_name": own}

@@ -1,0 +1,232 @@
+"""The transparent listener, with a filter chain for each virtual listener. See `OutboundListener` for the rules.
+
+Envoy does not know which addresses a host name has. It recognizes an external host only by an IP address, an SNI or a
+Host header, and it closes a whole port if a connection to that port might be for a denied host.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import ip_address
+from typing import Final
+
+from msgspec.structs import replace
+
+from mesh.envoy import chain_matcher as match
+from mesh.envoy.builder import Builder
+from mesh.envoy.listeners import TLS_INSPECTOR, add_listener
+from mesh.envoy.outbound import INSPECTION, filters_by_server_name, outbound_config
+from mesh.envoy.proto import extension
+from mesh.envoy.resources import Json
+from mesh.envoy.tcp import CLOSE, rules_by_server_name
+from mesh.model.catalog import VIRTUAL_NETWORK
+from mesh.proxy.external_match import is_ip_address
+from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener
+from mesh.proxyconfig.listener import ListenerConfig
+from mesh.traffic.effective import forward_all
+from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
+from mesh.traffic.tcp_route import ANY_SERVER_NAME
+
+OUTBOUND_LISTENER: Final = "outbound_listener"
+
+_ORIGINAL_DESTINATION: Final = extension(
+    "envoy.filters.listener.original_dst", "filters.listener.original_dst.v3.OriginalDst"
+)
+_HTTP_INSPECTOR: Final = extension(
+    "envoy.filters.listener.http_inspector", "filters.listener.http_inspector.v3.HttpInspector"
+)
+_IS_PLAINTEXT: Final = match.has(match.TRANSPORT, exact="raw_buffer")
+_IS_HTTP: Final = (_IS_PLAINTEXT, match.has(match.APPLICATION_PROTOCOL, contains="h"))  # http/1.0, http/1.1 or h2c
+_BLOCKED: Final = Rule(DirectResponse(502, "the host is neither a mesh service nor a ServiceEntry\n"), name="blocked")
+
+Case = tuple[Sequence[Json], Json]
+Host = tuple[ExternalMatch, OutboundListener]
+
+
+def add_transparent(builder: Builder, listener: OutboundListener) -> None:
+    """Add a transparent listener, which serves all virtual listeners of the sidecar."""
+    _Transparent(builder, listener).add()
+
+
+class _Transparent:
+    """The filter chains of a transparent listener, and the ports at which it has to read the first bytes."""
+
+    def __init__(self, builder: Builder, listener: OutboundListener) -> None:
+        self._builder = builder
+        self._listener = listener
+        self._virtual = [one for one in builder.sidecar.outbound if one.role == "virtual"]
+        self._chains: dict[str, Json] = {}
+        self._tls_ports: set[int] = set()  # 0 stands for all
+        self._http_ports: set[int] = set()
+        self._config = config = outbound_config(builder, listener)
+        self._closed = self._serve("closed", replace(config, router=replace(config.router, tcp_routes=(CLOSE,))), 0)
+        self._unknown = self._closed if listener.mesh_only else self._passthrough()
+
+    def add(self) -> None:
+        listener = self._listener
+        # A connection that was not redirected has the listener itself as its destination.
+        own = (match.has(match.PORT, exact=str(listener.bind_port)), match.has_address((listener.bind_address,)))
+        guards: list[Case] = [(own, self._closed), ((match.has_address((VIRTUAL_NETWORK,)),), self._closed)]
+        outside = match.first(guards, match.lookup(match.PORT, self._external_ports(), self._unknown))
+        matcher = match.lookup(match.ADDRESS, self._addresses(), outside)["matcher"]
+        inspectors = [*_only_at(TLS_INSPECTOR, self._tls_ports), *_only_at(_HTTP_INSPECTOR, self._http_ports)]
+        add_listener(
+            self._builder,
+            OUTBOUND_LISTENER,
+            listener.bind_address,
+            listener.bind_port,
+            list(self._chains.values()),
+            "outbound",
+            filter_chain_matcher=matcher,
+            listener_filters=[_ORIGINAL_DESTINATION, *inspectors],
+            **INSPECTION,
+        )
+
+    def _passthrough(self) -> Json:
+        return self._serve(self._listener.target.name, self._config, 0)
+
+    def _serve(self, name: str, config: ListenerConfig, port: int) -> Json:
+        """Add a listener's filter chains, and return the outcome that picks one of them."""
+        outcomes = {}
+        for server_name, filters in filters_by_server_name(self._builder, name, config).items():
+            own = name if server_name == ANY_SERVER_NAME else f"{name} {server_name}"
+            self._chains[own] = {"name": own, "filters": filters}
+            outcomes[server_name] = match.chain(own)
+        otherwise = outcomes.pop(ANY_SERVER_NAME)
+        if outcomes:
+            self._tls_ports.add(port)
+        cases = [((match.has_server_name(one),), outcomes[one]) for one in sorted(outcomes, key=_specificity)]
+        return match.first(cases, otherwise)
+
+    def _serve_virtual(self, listener: OutboundListener) -> Json:
+        if listener.on_demand:
+            instead = "calls to services that are not loaded fail; raise preload_services or declare the upstreams"
+            self._builder.approximate("loading services on demand", instead)
+            return self._closed
+        name = f"{listener.bind_address}:{listener.bind_port}"
+        return self._serve(name, outbound_config(self._builder, listener), listener.bind_port)
+
+    def _addresses(self) -> dict[str, Json]:
+        """Return the outcome for each address that belongs to a service or to one external host."""
+        ports: dict[str, dict[int, Json]] = {}
+        for listener in self._virtual:
+            addresses = [str(ip_address(one)) for one in (listener.bind_address, *listener.aliases) if is_ip_address(one)]
+            outcome = self._serve_virtual(listener) if addresses else {}
+            for address in addresses:
+                ports.setdefault(address, {})[listener.bind_port] = outcome
+        for key, service in self._builder.options.directory.items():  # must not leave the mesh in plaintext
+            address, _, port = key.partition(" ")
+            if service not in self._listener.out_of_scope and 0 not in ports.get(address, ()):
+                ports.setdefault(address, {}).setdefault(int(port or 0), self._closed)
+        return {
+            address: match.lookup(match.PORT, {str(port): one for port, one in known.items() if port}, known.get(0))
+            for address, known in ports.items()
+        }
+
+    def _external_ports(self) -> dict[str, Json]:
+        listener = self._listener
+        hosts: dict[int, list[Host]] = {port: [] for _name, port in (*listener.denied, *listener.outside)}
+        for one in self._virtual:
+            if one.external is not None:
+                hosts.setdefault(one.bind_port, []).append((one.external, one))
+        return {str(port): self._external_port(port, hosts[port]) for port in sorted(hosts)}
+
+    def _external_port(self, port: int, hosts: list[Host]) -> Json:
+        """Return the outcome for the connections to a port whose address is not that of a virtual listener."""
+        denied = [name for name, its in self._listener.denied if its == port]
+        hosts.sort(key=lambda one: _specificity(one[0].host))
+        named = [one for one in hosts if one[0].anywhere]
+        granted = [one for one in named if one[0].is_granted and not one[0].host.startswith("*")] if denied else []
+        if not all(map(_is_network, denied)):
+            names = ", ".join(name for name in denied if not _is_network(name))
+            instead = f"connections to port {port} are closed, unless an intention allows their host"
+            self._builder.approximate(f"denying the addresses of {names}", instead)
+            return match.first(list(self._by_name(port, granted, _BLOCKED)), self._closed)
+        at_denied = match.first(list(self._by_name(port, granted, _BLOCKED, suffix=" granted")), self._closed)
+        cases: list[Case] = [((match.has_address(denied),), at_denied)] if denied else []
+        cases += self._by_address(port, [one for one in hosts if not one[0].anywhere])
+        is_encrypted = any(one.reserves_port or one.originates_tls for one, _listener in hosts if not one.anywhere)
+        is_closed = self._listener.mesh_only or is_encrypted
+        cases += self._by_name(port, named, _BLOCKED if is_closed else forward_all(self._listener.target.name))
+        cases += self._by_address(port, named)
+        if any(one.reserves_port for one, _listener in hosts):
+            self._tls_ports.add(port)
+            cases.append(((_IS_PLAINTEXT,), self._closed))
+        listed = [name for name, its in self._listener.outside if its == port and _is_network(name)]
+        if listed and self._listener.mesh_only:
+            cases.append(((match.has_address(listed),), self._passthrough()))
+        return match.first(cases, self._unknown)
+
+    def _by_address(self, port: int, hosts: Iterable[Host]) -> Iterator[Case]:
+        cases: list[tuple[int, Case]] = []
+        for host, listener in hosts:
+            networks = [one for one in host.addresses if _is_network(one)]
+            if not networks and not host.anywhere:
+                feature = f"recognizing {host.host} on port {port} by its DNS results"
+                self._builder.approximate(feature, "it is an unknown destination; give its ServiceEntry an address")
+            for network in networks:
+                case = (match.has_address((network,)),), self._serve_virtual(listener)
+                cases.append((int(network.partition("/")[2] or 128), case))
+        return (case for _length, case in sorted(cases, key=lambda one: -one[0]))
+
+    def _by_name(self, port: int, hosts: Sequence[Host], unknown: Rule, suffix: str = "") -> Iterator[Case]:
+        """Yield the cases of hosts that an SNI or a Host header names. `unknown` is the rule for other Host headers."""
+        tls = [(host, listener) for host, listener in hosts if listener.protocol == "tcp"]
+        outcomes: dict[str, Json] = {}
+        for host, listener in tls:
+            outcomes.setdefault(host.host, self._serve_virtual(listener))
+        for _host, listener in tls:
+            for name in rules_by_server_name(outbound_config(self._builder, listener)).keys() - {ANY_SERVER_NAME}:
+                outcomes.setdefault(name, self._serve_virtual(listener))
+            for name in () if listener.target.dynamic is None else listener.target.dynamic.excluded:
+                outcomes.setdefault(name, self._closed)
+        if outcomes:
+            self._tls_ports.add(port)
+        yield from (((match.has_server_name(one),), outcomes[one]) for one in sorted(outcomes, key=_specificity))
+        if http := [one for one in hosts if one[1].protocol == "http"]:
+            self._http_ports.add(port)
+            yield _IS_HTTP, self._serve(f"external:{port}{suffix}", self._merged(http, unknown), port)
+
+    def _merged(self, hosts: Sequence[Host], unknown: Rule) -> ListenerConfig:
+        """Return one HTTP listener for several hosts, because a filter chain cannot be chosen by the Host header."""
+        configs = [outbound_config(self._builder, listener) for _host, listener in hosts]
+        targets = {one.name: one for config in reversed(configs) for one in (config.router.target, *config.router.targets)}
+        served: dict[str, VirtualHost] = {}
+        excluded: list[str] = []
+        for (host, _listener), config in zip(hosts, configs, strict=True):
+            router = config.router
+            general = next((one for one in router.routes.hosts if "*" in one.domains), None)
+            general = general or VirtualHost(() if router.routes.hosts else (forward_all(router.target.name),))
+            served.setdefault(host.host, replace(general, name=host.host, domains=(host.host,)))
+            excluded += (domain for one in router.routes.hosts if one.name == "denied" for domain in one.domains)
+            excluded += () if router.target.dynamic is None else router.target.dynamic.excluded
+            if router.rate_limit is not None:
+                self._builder.approximate(f"the rate limit of calls to {host.host}", "it does not apply")
+        for name in excluded:
+            served.setdefault(name, VirtualHost((Rule(DirectResponse(403), name="denied"),), name, (name,)))
+        served.setdefault("*", VirtualHost((unknown,), "unknown"))
+        router = replace(
+            configs[0].router,
+            target=replace(self._listener.target, request_timeout_s=0.0),
+            targets=tuple(targets.values()),
+            routes=RouteTable(tuple(served.values())),
+            rate_limit=None,
+        )
+        stats = replace(configs[0].stats, upstream="external")
+        return replace(configs[0], router=router, stats=stats, transparent=self._config.transparent)
+
+
+def _is_network(text: str) -> bool:
+    return is_ip_address(text.partition("/")[0])
+
+
+def _specificity(name: str) -> tuple[bool, int, str]:
+    """Return the sort key that puts exact names first, and then the longest wildcards."""
+    return name.startswith("*"), -len(name), name
+
+
+def _only_at(inspector: Json, ports: set[int]) -> list[Json]:
+    """Return a listener filter that skips other ports, where a server that speaks first must not be kept waiting."""
+    if not ports or 0 in ports:
+        return [inspector] if ports else []
+    ranges = [{"destination_port_range": {"start": port, "end": port + 1}} for port in sorted(ports)]
+    enabled = ranges[0] if len(ranges) == 1 else {"or_match": {"rules": ranges}}
+    return [{**inspector, "filter_disabled": {"not_match": enabled}}]
