@@ -49,11 +49,13 @@ class Destination(NamedTuple):
 def add_destinations(builder: Builder, config: ListenerConfig) -> dict[str, Destination]:
     """Add the clusters of an HTTP listener, and return them by the name of their target."""
     router, found = config.router, {}
-    has_policy = any(rule.retry is not None for host in router.routes.hosts for rule in host.rules)
+    has_policy = _has_retry_policy(config)
     for target in (router.target, *router.targets):
         if target is NO_TARGET:
             continue
-        cluster = grpc_cluster = add_cluster(builder, target, config, has_retry_policy=has_policy)
+        cluster = grpc_cluster = _add(
+            builder, _cluster_name(builder, target, config), target, config, has_retry_policy=has_policy
+        )
         if target.plain and target.http2 != "always":
             grpc = replace(target, http2="always")
             grpc_cluster = _add(builder, f"grpc~{cluster}", grpc, config, has_retry_policy=has_policy)
@@ -61,11 +63,14 @@ def add_destinations(builder: Builder, config: ListenerConfig) -> dict[str, Dest
     return found
 
 
-def add_cluster(
-    builder: Builder, target: TargetConfig, config: ListenerConfig, *, has_retry_policy: bool = False
-) -> str:
+def add_cluster(builder: Builder, target: TargetConfig, config: ListenerConfig) -> str:
     """Add the cluster of one of a listener's targets, and return its name. Equal targets share a cluster."""
-    return _add(builder, _cluster_name(builder, target, config), target, config, has_retry_policy=has_retry_policy)
+    name = _cluster_name(builder, target, config)
+    return _add(builder, name, target, config, has_retry_policy=_has_retry_policy(config))
+
+
+def _has_retry_policy(config: ListenerConfig) -> bool:
+    return any(rule.retry is not None for host in config.router.routes.hosts for rule in host.rules)
 
 
 def add_closed_cluster(builder: Builder) -> str:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from mesh.envoy.builder import Builder
 from mesh.envoy.http import connection_manager
 from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_limit
+from mesh.envoy.overrides import override_upstream
 from mesh.envoy.proto import duration, present
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
@@ -22,19 +23,22 @@ INSPECTION: Json = {"listener_filters_timeout": duration(1.0), "continue_on_list
 _DENY_ALL = RouteTable((VirtualHost((Rule(DirectResponse(DENIED_STATUS), name="denied"),)),))
 
 
-def add_upstream(builder: Builder, listener: OutboundListener) -> str:
-    """Add the listener of an upstream or an exposed path, and return its name."""
+def add_upstream(builder: Builder, listener: OutboundListener) -> None:
+    """Add the listener of an upstream or an exposed path."""
     target, address, port = listener.target, listener.bind_address, listener.bind_port
     name = target.service or target.name
     if is_exposed(target):
         name = f"exposed_path_{re.sub('[^a-zA-Z0-9]', '', name.removeprefix('exposed'))}"
-    filters = filters_by_server_name(builder, f"{name}:{address}:{port}", outbound_config(builder, listener))
+    config = outbound_config(builder, listener)
+    filters = filters_by_server_name(builder, f"{name}:{address}:{port}", config)
     chains = [
         present(filter_chain_match=server_name != ANY_SERVER_NAME and {"server_names": [server_name]}, filters=some)
         for server_name, some in filters.items()
     ]
     inspection = {"listener_filters": [TLS_INSPECTOR], **INSPECTION} if len(chains) > 1 else {}
-    return add_listener(builder, name, address, port, chains, "outbound", **inspection)
+    name = add_listener(builder, name, address, port, chains, "outbound", **inspection)
+    if overrides := builder.options.upstream_configs.get(port):
+        override_upstream(builder, overrides, name, config)
 
 
 def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerConfig:

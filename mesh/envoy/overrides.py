@@ -10,10 +10,12 @@ from typing import Final
 import msgspec
 
 from mesh.envoy.builder import Builder
+from mesh.envoy.clusters import add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import PUBLIC_LISTENER
 from mesh.envoy.resources import Json
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
+from mesh.proxyconfig.listener import ListenerConfig
 
 _NOT_APPLIED: Final = "the override is not applied"
 _ROUTER: Final = "envoy.filters.http.router"
@@ -54,12 +56,15 @@ def _named(builder: Builder, config: Mapping[str, object], key: str) -> Json | N
     return message
 
 
-def override_upstream(builder: Builder, config: Mapping[str, object], listener: str, cluster: str) -> None:
-    """Apply an upstream's `envoy_listener_json` and `envoy_cluster_json`. `cluster` is that of its default target."""
-    if (given := _named(builder, config, "envoy_listener_json")) is not None:
+def override_upstream(builder: Builder, keys: Mapping[str, object], listener: str, config: ListenerConfig) -> None:
+    """Apply an upstream's `envoy_listener_json`, and its `envoy_cluster_json` to the cluster of its default target."""
+    if config.authorization is not None and not keys.keys().isdisjoint(("envoy_listener_json", "envoy_cluster_json")):
+        builder.approximate(f"overrides for the external host {config.authorization.service}", "they are not applied")
+        return
+    if (given := _named(builder, keys, "envoy_listener_json")) is not None:
         del builder.listeners[listener]
         builder.listeners[given["name"]] = given
-    _override_cluster(builder, config, "envoy_cluster_json", cluster)
+    _override_cluster(builder, keys, "envoy_cluster_json", add_cluster(builder, config.router.target, config))
 
 
 def override_inbound(builder: Builder) -> None:
@@ -98,7 +103,9 @@ def _secured(given: object, generated: Json) -> Json:
     if last["name"] == CONNECTION_MANAGER:
         if not any(map(_is_connection_manager, filters)):
             raise _CannotAuthorize
-        filters = [_secured_manager(one, last["typed_config"]) if _is_connection_manager(one) else one for one in filters]
+        filters = [
+            _secured_manager(one, last["typed_config"]) if _is_connection_manager(one) else one for one in filters
+        ]
     elif last["name"] != _TCP_PROXY or last["typed_config"].get("cluster") != LOCAL_APPLICATION:
         return generated  # it closes every connection
     return {**chain, "transport_socket": generated["transport_socket"], "filters": [*network, *filters]}

@@ -4,7 +4,9 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.inbound import add_inbound
 from mesh.envoy.options import Options
 from mesh.envoy.outbound import add_upstream
+from mesh.envoy.overrides import override_inbound
 from mesh.envoy.resources import Resources
+from mesh.envoy.transparent import add_transparent
 from mesh.proxy.sidecar_config import SidecarConfig
 
 
@@ -13,7 +15,12 @@ def render(sidecar: SidecarConfig, options: Options, former: Resources | None = 
     builder = Builder(sidecar, options, former)
     if sidecar.inbound is not None:
         add_inbound(builder, sidecar.inbound)
+        override_inbound(builder)
+        if sidecar.inbound_redirect_port:
+            builder.approximate("the shared port for redirected inbound connections", "Envoy does not listen on it")
     for listener in sidecar.outbound:
         if listener.role == "upstream":
             add_upstream(builder, listener)
+        elif listener.role == "transparent":
+            add_transparent(builder, listener)
     return builder.build()

@@ -109,7 +109,7 @@ def _bundle_of(sidecar: SidecarConfig, spiffe_id: str) -> TrustBundle | None:
 
 def is_usable(tls: OriginatedTls) -> bool:
     """Return whether the credentials for originating TLS are usable."""
-    return not any(one is not None and one.problem for one in (tls.ca, tls.client))
+    return (tls.ca is None or bool(tls.ca.ca_pem)) and (tls.client is None or bool(tls.client.key_pem))
 
 
 def originated_upstream(builder: Builder, cluster: str, tls: OriginatedTls, alpn: Sequence[str]) -> Json:

@@ -108,7 +108,9 @@ class _Transparent:
         """Return the outcome for each address that belongs to a service or to one external host."""
         ports: dict[str, dict[int, Json]] = {}
         for listener in self._virtual:
-            addresses = [str(ip_address(one)) for one in (listener.bind_address, *listener.aliases) if is_ip_address(one)]
+            addresses = [
+                str(ip_address(one)) for one in (listener.bind_address, *listener.aliases) if is_ip_address(one)
+            ]
             outcome = self._serve_virtual(listener) if addresses else {}
             for address in addresses:
                 ports.setdefault(address, {})[listener.bind_port] = outcome
@@ -143,7 +145,8 @@ class _Transparent:
         at_denied = match.first(list(self._by_name(port, granted, _BLOCKED, suffix=" granted")), self._closed)
         cases: list[Case] = [((match.has_address(denied),), at_denied)] if denied else []
         cases += self._by_address(port, [one for one in hosts if not one[0].anywhere])
-        is_encrypted = any(one.reserves_port or one.originates_tls for one, _listener in hosts if not one.anywhere)
+        # A request with another Host header might still be for a host that must be called over TLS.
+        is_encrypted = any(one.reserves_port or (one.originates_tls and one.owns_addresses) for one, _ in hosts)
         is_closed = self._listener.mesh_only or is_encrypted
         cases += self._by_name(port, named, _BLOCKED if is_closed else forward_all(self._listener.target.name))
         cases += self._by_address(port, named)
@@ -188,7 +191,9 @@ class _Transparent:
     def _merged(self, hosts: Sequence[Host], unknown: Rule) -> ListenerConfig:
         """Return one HTTP listener for several hosts, because a filter chain cannot be chosen by the Host header."""
         configs = [outbound_config(self._builder, listener) for _host, listener in hosts]
-        targets = {one.name: one for config in reversed(configs) for one in (config.router.target, *config.router.targets)}
+        targets = {
+            one.name: one for config in reversed(configs) for one in (config.router.target, *config.router.targets)
+        }
         served: dict[str, VirtualHost] = {}
         excluded: list[str] = []
         for (host, _listener), config in zip(hosts, configs, strict=True):

@@ -29,7 +29,8 @@ _OWN_RESPONSE_HEADERS = ("date", "server", "x-envoy-upstream-service-time", "con
 
 
 def _without(headers, names):
-    return {name: value for name, value in headers.items() if name not in names}
+    """Also remove the prefix of Envoy's cluster names, which `%UPSTREAM_CLUSTER%` shows."""
+    return {name: value.replace("external~", "") for name, value in headers.items() if name not in names}
 
 
 def _compared(received, target, response):
