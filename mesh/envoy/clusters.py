@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from mesh.envoy.balancing import circuit_breakers, load_balancer, outlier_detection
 from mesh.envoy.builder import Builder
 from mesh.envoy.endpoints import IDENTITY_KEY, load_assignment
@@ -46,31 +44,37 @@ class Destination(NamedTuple):
     grpc_cluster: str
 
 
+class _Use(NamedTuple):
+    """The properties of a listener that its clusters depend on."""
+
+    is_http: bool
+    response_head_bytes_max: int
+    has_retry_policy: bool
+    is_grpc: bool = False
+
+
 def add_destinations(builder: Builder, config: ListenerConfig) -> dict[str, Destination]:
     """Add the clusters of an HTTP listener, and return them by the name of their target."""
     router, found = config.router, {}
-    has_policy = _has_retry_policy(config)
+    use = _use_by(config)
     for target in (router.target, *router.targets):
         if target is NO_TARGET:
             continue
-        cluster = grpc_cluster = _add(
-            builder, _cluster_name(builder, target, config), target, config, has_retry_policy=has_policy
-        )
-        if target.plain and target.http2 != "always":
-            grpc = replace(target, http2="always")
-            grpc_cluster = _add(builder, f"grpc~{cluster}", grpc, config, has_retry_policy=has_policy)
+        cluster = grpc_cluster = _add(builder, _cluster_name(builder, target, config), target, config, use)
+        if target.plain and target.http2 == "never":
+            grpc_cluster = _add(builder, f"grpc~{cluster}", target, config, use._replace(is_grpc=True))
         found[target.name] = Destination(target, cluster, grpc_cluster)
     return found
 
 
 def add_cluster(builder: Builder, target: TargetConfig, config: ListenerConfig) -> str:
     """Add the cluster of one of a listener's targets, and return its name. Equal targets share a cluster."""
-    name = _cluster_name(builder, target, config)
-    return _add(builder, name, target, config, has_retry_policy=_has_retry_policy(config))
+    return _add(builder, _cluster_name(builder, target, config), target, config, _use_by(config))
 
 
-def _has_retry_policy(config: ListenerConfig) -> bool:
-    return any(rule.retry is not None for host in config.router.routes.hosts for rule in host.rules)
+def _use_by(config: ListenerConfig) -> _Use:
+    has_policy = any(rule.retry is not None for host in config.router.routes.hosts for rule in host.rules)
+    return _Use(config.protocol == "http", config.http.response_head_bytes_max, has_policy)
 
 
 def add_closed_cluster(builder: Builder) -> str:
@@ -102,9 +106,9 @@ def _is_passthrough(target: TargetConfig, config: ListenerConfig) -> bool:
     return config.transparent is not None and target.name == config.router.target.name
 
 
-def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerConfig, *, has_retry_policy: bool) -> str:
+def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerConfig, use: _Use) -> str:
     """Add a cluster as `wanted`. If a cluster with other settings has that name, append `~2`, `~3` and so on."""
-    inputs = target, config.protocol, config.http.response_head_bytes_max, config.connection_defaults, has_retry_policy
+    inputs = target, config.connection_defaults, use
     names = itertools.chain((wanted,), (f"{wanted}~{number}" for number in itertools.count(2)))
     name = next(one for one in names if builder.cluster_inputs.setdefault(one, inputs) == inputs)
     if name in builder.clusters:
@@ -119,15 +123,15 @@ def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerCo
         "name": name,
         "connect_timeout": duration(target.connect_timeout_s),
         "circuit_breakers": circuit_breakers(
-            builder, target, has_retry_policy=has_retry_policy or target.retry is not None
+            builder, target, has_retry_policy=use.has_retry_policy or target.retry is not None
         ),
         "upstream_connection_options": {"tcp_keepalive": probes},
         **present(outlier_detection=outlier_detection(builder, target)),
         **_discovery(builder, name, target, config),
-        **_transport(builder, name, target, is_http=config.protocol == "http"),
+        **_transport(builder, name, target, is_http=use.is_http),
     }
-    if config.protocol == "http":
-        options = typed(_HTTP_OPTIONS, _http_options(target, config))
+    if use.is_http:
+        options = typed(_HTTP_OPTIONS, _http_options(target, config, use))
         cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{_HTTP_OPTIONS}": options}
     builder.clusters[name] = cluster
     return name
@@ -205,7 +209,7 @@ def _negotiates(target: TargetConfig) -> bool:
     return target.http2 == "upgrade" and has_tls and not target.port_name
 
 
-def _http_options(target: TargetConfig, config: ListenerConfig) -> Json:
+def _http_options(target: TargetConfig, config: ListenerConfig, use: _Use) -> Json:
     pool = target.pool
     idle_s = pool.idle_timeout_s or (LOCAL_IDLE_TIMEOUT_S if config.router.to_application else IDLE_TIMEOUT_S)
     common = present(
@@ -213,7 +217,7 @@ def _http_options(target: TargetConfig, config: ListenerConfig) -> Json:
         max_connection_duration=pool.age_max_s and duration(pool.age_max_s),
         max_requests_per_connection=pool.requests_max,
         max_headers_count=HEADERS_MAX,
-        max_response_headers_kb=math.ceil(config.http.response_head_bytes_max / 1024),
+        max_response_headers_kb=math.ceil(use.response_head_bytes_max / 1024),
     )
     http2 = HTTP2_OPTIONS
     if pool.http2_ping_interval_s or pool.http2_ping_timeout_s:
@@ -225,8 +229,8 @@ def _http_options(target: TargetConfig, config: ListenerConfig) -> Json:
         version = {"auto_config": {**first, **second}}
     elif target.http2 == "always" or (target.http2 == "upgrade" and target.plain and target.tls is None):
         version = {"explicit_http_config": second}
-    elif target.plain:
+    elif target.plain and not use.is_grpc:
         version = {"explicit_http_config": first}
-    else:  # the callee's sidecar accepts both versions, so gRPC needs no cluster of its own
+    else:  # another sidecar accepts both versions, so gRPC needs no cluster of its own to reach it
         version = {"use_downstream_protocol_config": {**first, **second}}
     return {"common_http_protocol_options": common, **version}

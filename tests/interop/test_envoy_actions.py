@@ -30,7 +30,7 @@ _OWN_RESPONSE_HEADERS = ("date", "server", "x-envoy-upstream-service-time", "con
 
 def _without(headers, names):
     """Also remove the prefix of Envoy's cluster names, which `%UPSTREAM_CLUSTER%` shows."""
-    return {name: value.replace("external~", "") for name, value in headers.items() if name not in names}
+    return {name: re.sub("(grpc~)?external~", "", value) for name, value in headers.items() if name not in names}
 
 
 def _compared(received, target, response):
