@@ -5,6 +5,7 @@ ENVOY  := .envoy
 PROMETHEUS := .prometheus
 TERRAFORM := .terraform
 GO     := .go
+NOMAD  := .nomad
 TRAEFIK := .traefik
 H2SPEC := .h2spec
 IMAGE  := dist/mesh-image.tar
@@ -17,7 +18,7 @@ BIN    := $(VENV)/bin
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways datacenters datacenters-long diagnosis docs descriptors format clean
+.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways envoy datacenters datacenters-long diagnosis docs descriptors format clean
 
 help:            ## Show the targets
 	@grep -hE '^[a-z]+: .*## |^[a-z]+:  *## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | sort | awk -F'\t' '{printf "  make %-10s %s\n", $$1, $$2}'
@@ -180,6 +181,11 @@ $(TRAEFIK)/.ready:
 	@micromamba create --yes --quiet --prefix $(CURDIR)/$(TRAEFIK) --channel conda-forge --override-channels traefik >/dev/null
 	@touch $@
 
+$(NOMAD)/.ready:
+	@echo "Setting up $(NOMAD) (once)"
+	@micromamba create --yes --quiet --prefix $(CURDIR)/$(NOMAD) --channel conda-forge --override-channels nomad=1.11 >/dev/null
+	@touch $@
+
 $(H2SPEC)/h2spec: $(GO)/.ready
 	@echo "Building $@ (once)"
 	@GOBIN=$(CURDIR)/$(H2SPEC) $(GO)/bin/go install github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
@@ -192,11 +198,16 @@ $(TERRAFORM)/.ready:
 bench: $(INSTALLED)/.ready $(ENVOY)/.ready $(TRAEFIK)/.ready  ## Compare with Envoy, Traefik, etcd and Consul on this machine
 	$(USING_COMPILED) $(BIN)/python -m benchmarks $(ARGS)
 
-examples: bytecode  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
-	$(BIN)/python -m pytest -rs -n 3 tests/manual/examples.py $(ARGS)
+WITH_ENVOY := PATH="$$PATH:$(CURDIR)/$(ENVOY)/bin:$(CURDIR)/$(NOMAD)/bin"
+
+examples: bytecode $(ENVOY)/.ready $(NOMAD)/.ready  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
+	$(WITH_ENVOY) $(BIN)/python -m pytest -rs -n 3 tests/manual/examples.py $(ARGS)
 
 gateways: bytecode $(H2SPEC)/h2spec  ## Try gateways with real agents, clients and an ACME server (needs root and pebble)
 	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/gateways/*_trials.py $(ARGS)
+
+envoy: bytecode $(ENVOY)/.ready $(NOMAD)/.ready  ## Try Envoy as the data plane, also under Nomad (needs root and CNI plugins)
+	$(WITH_ENVOY) $(BIN)/python -m pytest -rs $(AT_ONCE) tests/envoy/*_trials.py $(ARGS)
 
 datacenters: bytecode  ## Try federation, peering and failover with real agents behind firewalls (needs root)
 	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/datacenters/*_trials.py $(ARGS)
@@ -224,4 +235,4 @@ format: $(VENV)/.ready  ## Format the code
 	$(BIN)/ruff format .
 
 clean:  ## Remove everything that the targets made
-	rm -rf $(VENV) $(ENVOY) $(PROMETHEUS) $(TERRAFORM) $(TRAEFIK) $(H2SPEC) $(GO) $(INSTALLED) $(SCRIPTS) .site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(ENVOY) $(PROMETHEUS) $(TERRAFORM) $(TRAEFIK) $(H2SPEC) $(GO) $(NOMAD) $(INSTALLED) $(SCRIPTS) .site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

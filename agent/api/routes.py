@@ -140,6 +140,7 @@ class Api:
             server_statistics=self._statistics,
             request_leave=request_leave,
             reload=reload,
+            xds_ports=lambda: host.external.ports,
         )
         routes: tuple[Route, ...] = (
             *agent.routes(),

@@ -57,7 +57,7 @@ SECTIONS: dict[str, dict[str, Listed]] = {
             "agent.cli.service_mesh.canary", "canary", "Shift traffic to a new version, with automatic rollback"
         ),
         "config": Listed("agent.cli.service_mesh.config_entries", "config", "Read and write config entries"),
-        "connect": Listed("agent.cli.service_mesh.connect", "connect", "Configure the service CA and expose services"),
+        "connect": Listed("agent.cli.service_mesh.connect", "connect", "Run Envoy, configure the CA, expose services"),
         "create": Listed("agent.cli.service_mesh.secrets", "create", "Store a certificate and its key as a Secret"),
         "delete": Listed("agent.cli.service_mesh.resources", "delete", "Delete resources"),
         "diff": Listed("agent.cli.service_mesh.resources", "diff", "Show what `apply` would change"),
@@ -105,10 +105,8 @@ SECTIONS: dict[str, dict[str, Listed]] = {
 COMMANDS = {name: listed for section in SECTIONS.values() for name, listed in section.items()}
 
 # Consul commands that Mesh does not have, with the explanation to print
-_OWN_PROXIES = "agents run the sidecars themselves; register one with `connect { sidecar_service {} }`"
 NOT_HERE = {
-    "connect envoy": f"{_OWN_PROXIES}, or start a gateway with `mesh gateway`",
-    "connect proxy": _OWN_PROXIES,
+    "connect proxy": "agents run the sidecars themselves; register one with `connect { sidecar_service {} }`",
     "resource": "Consul's v2 resource API is not implemented",
     "troubleshoot": "use `mesh check`, `mesh proxy-config` and `mesh tap` instead",
 }

@@ -69,10 +69,10 @@ class ProxyOwners:
         self._update(*self._takeovers)
         self.restored = tuple(one for one in self._state.services() if self.is_external(one.service_id))
 
-    async def assign(self, proxy_id: str, owner: Owner, rights: Rights, token: str) -> None:
+    async def assign(self, proxy_id: str, owner: Owner, rights: Rights, token: str) -> bool:
         """Take a proxy over from the workers, or give it back. `token` is the secret of the caller's ACL token.
 
-        Raises NotFound, PermissionDenied, InvalidRequest or StorageFailed, and then changes nothing.
+        Return whether the owner has changed. Raises NotFound, PermissionDenied, InvalidRequest or StorageFailed.
         """
         async with self._lock:
             service = self._state.service(proxy_id)
@@ -82,7 +82,7 @@ class ProxyOwners:
             if service.proxy is None:
                 raise InvalidRequest(f"the service {proxy_id} is neither a sidecar nor a gateway")
             if self.is_external(proxy_id) == (owner == "external"):
-                return
+                return False
             if registered_owner(service) == "external":
                 raise InvalidRequest(
                     f"the proxy {proxy_id} is external by its registration; for the built-in proxy, register it again "
@@ -97,6 +97,7 @@ class ProxyOwners:
             self._takeovers.update(taken)
             self._update(key)
         _LOG.info("the owner of the proxy %s is now: %s", service.service_id, owner)
+        return True
 
     def _require_keys(self, service: Service, rights: Rights, token: str) -> None:
         """Deny a takeover that would reveal keys which the agent obtained with the permissions of another token."""

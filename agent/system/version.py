@@ -9,6 +9,7 @@ VERSION = built.VERSION
 
 # The Consul API version that agents report. Clients read it from the `build` tag and /v1/agent/self.
 CONSUL_API_VERSION = "1.22.0"
+ENVOY_VERSION = "1.40.2"  # the one that the tests run; Nomad makes it the tag of its image
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from agent.config import AgentConfig
 from agent.http.request import Answer, ApiRequest, ApiResponse, Route, empty_response, json_response
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
-from agent.system.version import CONSUL_API_VERSION, VERSION
+from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
 from agent.telemetry.metrics import MetricsForm
 from agent.telemetry.openmetrics import CONTENT_TYPE, OPENMETRICS, Example, as_openmetrics
 from mesh.acl.rights import Rights
@@ -87,6 +87,21 @@ class AgentConfiguration(TypedDict):
     BindAddr: str
 
 
+class XdsPortNumbers(TypedDict):
+    """The ports of an agent's xDS server."""
+
+    Plaintext: int
+    TLS: int
+
+
+class XdsSupport(TypedDict):
+    """An agent's xDS server."""
+
+    SupportedProxies: dict[str, list[str]]
+    Port: int
+    Ports: XdsPortNumbers
+
+
 class AgentSelf(TypedDict):
     """An agent's configuration, gossip membership and statistics."""
 
@@ -96,6 +111,7 @@ class AgentSelf(TypedDict):
     Member: GossipMember
     Stats: dict[str, dict[str, str]]
     Meta: dict[str, str]
+    xDS: XdsSupport
 
 
 class AgentVersion(TypedDict):
@@ -141,17 +157,20 @@ class AgentApi:
         server_statistics: Callable[[], Statistics],
         request_leave: Callable[[], Awaitable[None]],
         reload: Callable[[], Awaitable[None]],
+        xds_ports: Callable[[], tuple[int, int]] = lambda: (-1, -1),
     ) -> None:
         """Create the endpoints.
 
         `server_statistics` is a function that returns the `consul` and (on servers) `raft` sections of /v1/agent/self.
         `request_leave` is a function that makes the agent leave the cluster. It returns once the other members know,
         and the agent stops after the response is sent. `wan` is a server's WAN gossip pool. `examples` is a function
-        that returns traced requests, which become the exemplars of the latency metrics.
+        that returns traced requests, which become the exemplars of the latency metrics. `xds_ports` returns the
+        plaintext and TLS ports on which the xDS server listens.
         """
         self._config = config
         self._runtime = runtime
         self._examples = examples
+        self._xds_ports = xds_ports
         self._node = node
         self._state = state
         self._gossip = gossip
@@ -238,13 +257,24 @@ class AgentApi:
             "Member": member_shape(self._gossip.local_member()),
             "Stats": self._statistics(),
             "Meta": dict(sorted(self._node().meta.items())),
+            "xDS": self._xds(),
         }
         return json_response(shape)
+
+    def _xds(self) -> XdsSupport:
+        plaintext, tls = self._xds_ports()
+        return {
+            "SupportedProxies": {"envoy": [ENVOY_VERSION]},
+            "Port": tls if tls > 0 else plaintext,
+            "Ports": {"Plaintext": plaintext, "TLS": tls},
+        }
 
     def _debug_config(self) -> JsonObject:
         node, statistics = self._node(), self._server_statistics()
         acl, policies = statistics["consul"].get("acl"), statistics.get("default_policy", {})
         shown = debug_config(self._config, node.node_id, node.tagged_addresses, default_policies=policies)
+        plaintext, tls = self._xds_ports()
+        shown |= {"GRPCPort": plaintext} | ({"GRPCTLSPort": tls} if tls > 0 else {})  # Nomad connects Envoy to these
         return {"ACLsEnabled": acl == "enabled", **shown}  # the cluster's ACL mode overrides the config file
 
     def _statistics(self) -> dict[str, dict[str, str]]:

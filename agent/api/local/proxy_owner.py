@@ -1,18 +1,24 @@
 """/v1/agent/proxy/owner: moves a proxy between the workers and an external process. Not in Consul."""
 
 from collections.abc import Sequence
-from typing import cast
+from typing import TypedDict, cast
 
 import trio
 
 from agent.host.host import Host
-from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, empty_response
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, json_response
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
 from mesh.model.owners import OWNERS, Owner
 
 MOVE_TIMEOUT_S = 5.0  # without a leader, the proxy has no configuration yet and moves later
 _FIELDS = ("Owner",)
+
+
+class OwnerSet(TypedDict):
+    """The result of setting a proxy's owner."""
+
+    Changed: bool
 
 
 class ProxyOwnerApi:
@@ -29,6 +35,7 @@ class ProxyOwnerApi:
                 self._assign,
                 body=_FIELDS,
                 summary="Take a sidecar or gateway over from the workers, or give it back",
+                answer=OwnerSet,
                 others=(NOT_FOUND,),
             ),
         )
@@ -38,9 +45,11 @@ class ProxyOwnerApi:
         owner = Fields(request.json(), _FIELDS, snake=False).text("Owner")
         if owner not in OWNERS:
             raise InvalidRequest(f"Invalid Owner {owner!r}: use {' or '.join(OWNERS)}")
-        await self._host.owners.assign(request.captures["id"], cast(Owner, owner), request.rights, request.token)
-        service = self._host.state.service(request.captures["id"])
+        proxy_id = request.captures["id"]
+        is_changed = await self._host.owners.assign(proxy_id, cast(Owner, owner), request.rights, request.token)
+        service = self._host.state.service(proxy_id)
         if service is not None:
             with trio.move_on_after(MOVE_TIMEOUT_S):
                 await self._host.external.wait_for_owner(service.service_id)
-        return empty_response()
+        shape: OwnerSet = {"Changed": is_changed}
+        return json_response(shape)

@@ -302,7 +302,7 @@ def _reason(error: Exception) -> str:
 
 def connect(*, failure_status: int = 1, answer_timeout_s: float = _ANSWER_TIMEOUT_S) -> Api:
     """Create a client for the agent that the current command's flags and the environment specify."""
-    address = _setting("http-addr") or API_FLAGS["http-addr"].default
+    address = setting("http-addr") or API_FLAGS["http-addr"].default
     scheme, _, rest = address.rpartition("://")
     if scheme not in ("", "http", "https", "unix"):
         raise click.BadParameter(f"{address!r} is neither host:port, http(s):// nor unix://", param_hint="-http-addr")
@@ -312,9 +312,9 @@ def connect(*, failure_status: int = 1, answer_timeout_s: float = _ANSWER_TIMEOU
     # Loading the system's CA certificates takes longer than most commands, so do it only for HTTPS.
     verify = _verification() if is_secure else False
     name, _, password = os.environ.get("CONSUL_HTTP_AUTH", "").partition(":")
-    token = _token()
+    token = acl_token()
     parameters = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
-    defaults = {parameter: _setting(flag) for flag, parameter in parameters.items() if _setting(flag)}
+    defaults = {parameter: setting(flag) for flag, parameter in parameters.items() if setting(flag)}
     if click.get_current_context().params.get("stale"):
         defaults["stale"] = ""
     try:
@@ -335,7 +335,7 @@ def connect(*, failure_status: int = 1, answer_timeout_s: float = _ANSWER_TIMEOU
     return Api(http, address, defaults, failure_status=failure_status)
 
 
-def _setting(name: str) -> str:
+def setting(name: str) -> str:
     """Return the value of the flag `name`, falling back to the flag's environment variable and then to ""."""
     given = click.get_current_context().params.get(name.replace("-", "_"))
     return str(given or _variable(name))
@@ -356,14 +356,14 @@ def _is_on(variable: str, *, otherwise: bool) -> bool:
 
 
 def _server_name() -> str:
-    return _setting("tls-server-name").partition(":")[0]  # it may be an address
+    return setting("tls-server-name").partition(":")[0]  # it may be an address
 
 
 def _expect_name(server_name: str, request: httpx.Request) -> None:
     request.extensions["sni_hostname"] = server_name
 
 
-def _token() -> str:
+def acl_token() -> str:
     """Return the ACL token. Flags override the environment, and a token file overrides a literal token."""
     flags = click.get_current_context().params
     for file, token in (
@@ -381,7 +381,7 @@ def _token() -> str:
 
 def _verification() -> ssl.SSLContext:
     """Build the TLS context for HTTPS: the trusted CAs and the client certificate."""
-    ca_file, ca_path, certificate = map(_setting, ("ca-file", "ca-path", "client-cert"))
+    ca_file, ca_path, certificate = map(setting, ("ca-file", "ca-path", "client-cert"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         if not _is_on("CONSUL_HTTP_SSL_VERIFY", otherwise=True):
@@ -394,7 +394,7 @@ def _verification() -> ssl.SSLContext:
         else:
             context.load_default_certs()
         if certificate:
-            context.load_cert_chain(certificate, _setting("client-key") or None)
+            context.load_cert_chain(certificate, setting("client-key") or None)
     except (OSError, ssl.SSLError) as error:
         wrong = certificate or ca_file or ca_path
         raise click.BadParameter(f"cannot load {wrong}: {_reason(error)}", param_hint="-ca-file") from error

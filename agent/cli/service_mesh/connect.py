@@ -1,4 +1,4 @@
-"""`mesh connect ca|expose|redirect-traffic`."""
+"""`mesh connect ca|envoy|expose|redirect-traffic`."""
 
 import shlex
 
@@ -11,13 +11,15 @@ from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.output import print_json
 from agent.cli.common.value_file import read_value
 from agent.cli.local.redirect_traffic import redirect_traffic
+from agent.cli.service_mesh.envoy import envoy
 
 
 @click.group(cls=GoGroup)
 def connect() -> None:
-    """Manage the service CA, ingress listeners and traffic redirection."""
+    """Run Envoy, and manage the service CA, ingress listeners and traffic redirection."""
 
 
+connect.add_command(envoy)
 connect.add_command(redirect_traffic)
 
 

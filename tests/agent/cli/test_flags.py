@@ -104,6 +104,6 @@ def test_flags_not_given_are_none_so_that_files_decide() -> None:
 
 def test_a_command_of_consul_s_that_is_not_here_is_known_by_name() -> None:
     assert "`consul resource` is not supported: Consul's v2" in CliRunner().invoke(cli, ["resource"]).output
-    refused = CliRunner().invoke(cli, ["connect", "envoy", "-sidecar-for=web"])
-    assert "`consul connect envoy` is not supported: agents run the sidecars" in refused.output
+    refused = CliRunner().invoke(cli, ["connect", "proxy", "-sidecar-for=web"])
+    assert "`consul connect proxy` is not supported: agents run the sidecars" in refused.output
     assert refused.exit_code == 1

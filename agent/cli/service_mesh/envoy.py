@@ -1,0 +1,261 @@
+"""`mesh connect envoy`."""
+
+import json
+import os
+import shlex
+import shutil
+import sys
+import tempfile
+from collections.abc import Sequence
+from typing import Any, NoReturn, cast
+
+import click
+from msgspec.structs import replace
+
+from agent.cli.common import client
+from agent.cli.common.client import Api
+from agent.cli.common.flags import Duration, GoCommand, api_flags
+from agent.cli.service_mesh.envoy_addresses import agent_address, ca_bundle, flag_address, require_free, resolved
+from agent.cli.service_mesh.envoy_proxies import (
+    GATEWAY_PORT,
+    Registered,
+    find_gateway,
+    find_sidecar,
+    gateway_definition,
+    read_proxy,
+    register_gateway,
+    set_owner,
+)
+from agent.net.addresses import Address
+from mesh.envoy.bootstrap import BootstrapArguments, PrometheusOptions, bootstrap
+from mesh.errors import InvalidRequest
+from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND
+
+Flags = dict[str, Any]  # by the name of the parameter
+
+_PORT = click.IntRange(1, 65535)
+_KINDS = {name: kind for kind in GATEWAY_KINDS for name in (kind.removesuffix("-gateway"), kind)}
+_NO_EFFECT = "No effect. Accepted for Consul's scripts."
+_NOT_SUPPORTED = {
+    "node_name": "-node-name is not supported: only the agent with which a proxy is registered can configure it",
+    "expose_servers": "-expose-servers is not supported: the servers of datacenters must reach each other directly",
+}
+
+
+@click.command(cls=GoCommand)
+@click.argument("envoy_arguments", nargs=-1, metavar="[-- ENVOY_OPTION...]")
+@click.option("-sidecar-for", envvar="CONNECT_SIDECAR_FOR", help="The ID of the service whose sidecar to run.")
+@click.option("-proxy-id", envvar="CONNECT_PROXY_ID", help="The ID of the sidecar or gateway to run.")
+@click.option("-bootstrap", "only_prints", is_flag=True, help="Print the bootstrap instead of starting Envoy.")
+@click.option("-release", is_flag=True, help="Give the proxy back to the built-in workers, and start no Envoy.")
+@click.option("-envoy-binary", default="envoy", help="The Envoy program. [default: envoy on the PATH]")
+@click.option("-admin-bind", default="localhost:19000", show_default=True, help="The address of Envoy's admin API.")
+@click.option("-admin-access-log-path", default="", help="The file for the access log of the admin API.")
+@click.option(
+    "-grpc-addr",
+    envvar="CONSUL_GRPC_ADDR",
+    default="",
+    help="The agent's gRPC port: host:port, https://host:port or unix://path. [default: $CONSUL_GRPC_ADDR or the "
+    "port that the agent reports]",
+)
+@click.option("-grpc-ca-file", envvar="CONSUL_GRPC_CACERT", default="", help="CA certificate file for the gRPC port.")
+@click.option("-grpc-ca-path", envvar="CONSUL_GRPC_CAPATH", default="", help="Directory of such CA certificates.")
+@click.option(
+    "-no-central-config",
+    is_flag=True,
+    help="Ignore the envoy_* keys. With -proxy-id, the agent is not contacted, so the proxy keeps its owner.",
+)
+@click.option("-gateway", type=click.Choice(list(_KINDS)), metavar="KIND", help="api, ingress, mesh or terminating.")
+@click.option("-mesh-gateway", is_flag=True, help="The same as -gateway=mesh.")
+@click.option("-register", is_flag=True, help="Register the gateway first, as an external proxy.")
+@click.option("-service", default="", help="The gateway's service name. [default with -register: its kind]")
+@click.option("-address", default="", help=f"The gateway's address in the catalog. [default: :{GATEWAY_PORT}]")
+@click.option("-wan-address", default="", help="The address at which other clusters reach a mesh gateway.")
+@click.option(
+    "-bind-address", multiple=True, metavar="NAME=IP:PORT", help="Listen here instead of -address. May be repeated."
+)
+@click.option(
+    "-deregister-after-critical",
+    type=Duration(),
+    default="6h",
+    show_default=True,
+    help="Deregister the gateway after its check has failed for this long.",
+)
+@click.option("-envoy-ready-bind-address", default="", help="The address of a listener for /ready.")
+@click.option("-envoy-ready-bind-port", type=_PORT, help="The port of that listener.")
+@click.option("-prometheus-scrape-path", default="/metrics", show_default=True, help="The path of the metrics.")
+@click.option("-prometheus-backend-port", type=_PORT, help="A local port that serves the metrics in place of Envoy.")
+@click.option("-prometheus-cert-file", default="", help="Serve the metrics over TLS, with this certificate.")
+@click.option("-prometheus-key-file", default="", help="Private key file for -prometheus-cert-file.")
+@click.option("-prometheus-ca-file", default="", help="Require scrapers to have a certificate from this CA.")
+@click.option("-prometheus-ca-path", default="", help="Directory of such CA certificates.")
+@click.option("-envoy-version", help=_NO_EFFECT)
+@click.option("-ignore-envoy-compatibility", is_flag=True, help=_NO_EFFECT)
+@click.option("-omit-deprecated-tags", is_flag=True, help=_NO_EFFECT)
+@click.option("-enable-config-gen-logging", is_flag=True, help=_NO_EFFECT)
+@click.option("-node-name", hidden=True)
+@click.option("-expose-servers", is_flag=True, hidden=True)
+@api_flags
+def envoy(*, envoy_arguments: tuple[str, ...], only_prints: bool, release: bool, **given: object) -> None:
+    """Run Envoy as a sidecar or gateway of the local agent.
+
+    If the built-in workers run the proxy, the command takes it over, also with -bootstrap. The workers close its ports
+    until -release gives it back. The ACL token needs service:write on the proxy's service, and is part of the
+    bootstrap.
+    """
+    flags = cast(Flags, given)
+    kind = _KINDS.get(flags["gateway"], MESH_GATEWAY_KIND if flags["mesh_gateway"] else "")
+    _validate(flags, kind, is_release=release, only_prints=only_prints)
+    if envoy_arguments and (only_prints or release):
+        raise click.UsageError(f"{envoy_arguments[0]!r} would be passed to Envoy, which this command does not start")
+    api = client.connect()
+    proxy_id = _proxy_id(api, flags, kind)
+    if release:
+        is_changed = set_owner(api, proxy_id, "worker")
+        click.echo(f"The workers run {proxy_id} again" if is_changed else f"The workers already run {proxy_id}")
+        return
+    # Whatever can fail comes before the workers close the proxy's ports.
+    program = "" if only_prints else shutil.which(flags["envoy_binary"])
+    if program is None:
+        api.fail(f"cannot find the program {flags['envoy_binary']}; install Envoy, or set -envoy-binary")
+    definition = _gateway_to_register(flags, kind, proxy_id)
+    is_offline = bool(flags["no_central_config"] and flags["proxy_id"] and definition is None)
+    proxy: Registered = {"ID": proxy_id, "Service": flags["service"] or proxy_id}
+    if definition is not None:
+        proxy |= {"Service": definition["Name"], "Port": definition["Port"]}
+    elif not is_offline:
+        proxy = read_proxy(api, proxy_id, kind)
+    arguments, config = _arguments(api, flags, proxy, may_ask=not is_offline), _config(api, flags, proxy)
+    text = _bootstrap(api, arguments, config)
+    if program and not _restarts_hot(envoy_arguments):
+        require_free(arguments.admin)
+    if definition is not None:
+        register_gateway(api, definition)
+        text = _bootstrap(api, replace(arguments, datacenter=read_proxy(api, proxy_id, kind)["Datacenter"]), config)
+    if not is_offline and set_owner(api, proxy_id, "external"):
+        back = shlex.join(("mesh", "connect", "envoy", "-release", "-proxy-id", proxy["ID"]))
+        click.echo(f"Note: the workers no longer run {proxy['ID']}. To give it back: {back}", err=True)
+    if program:
+        _execute(api, program, text, envoy_arguments)
+    click.echo(text)
+
+
+def _validate(flags: Flags, kind: str, *, is_release: bool, only_prints: bool) -> None:
+    prometheus_tls = [flags[f"prometheus_{name}"] for name in ("cert_file", "key_file", "ca_file", "ca_path")]
+    problems = (
+        *((flags[name], text) for name, text in _NOT_SUPPORTED.items()),
+        (
+            not (kind or flags["sidecar_for"] or flags["proxy_id"]),
+            "name the proxy with -sidecar-for, -proxy-id or -gateway",
+        ),
+        (kind and flags["sidecar_for"], "-sidecar-for and -gateway exclude each other"),
+        (flags["mesh_gateway"] and kind != MESH_GATEWAY_KIND, "-mesh-gateway and -gateway exclude each other"),
+        (flags["register"] and not kind, "-register needs -gateway; `mesh services register` registers sidecars"),
+        (
+            (flags["wan_address"] or flags["bind_address"]) and not flags["register"],
+            "-wan-address and -bind-address need -register",
+        ),
+        (is_release and (only_prints or flags["register"]), "-release excludes -bootstrap and -register"),
+        (flags["envoy_ready_bind_address"] and not flags["envoy_ready_bind_port"], "-envoy-ready-bind-port is missing"),
+        (
+            any(prometheus_tls) and not all(prometheus_tls[:2]),
+            "TLS needs -prometheus-cert-file and -prometheus-key-file",
+        ),
+        (not flags["prometheus_scrape_path"].startswith("/"), "-prometheus-scrape-path must start with /"),
+    )
+    for is_wrong, text in problems:
+        if is_wrong:
+            raise click.UsageError(text)
+
+
+def _proxy_id(api: Api, flags: Flags, kind: str) -> str:
+    if flags["proxy_id"]:
+        return str(flags["proxy_id"])
+    if flags["register"]:
+        return str(flags["service"] or kind)
+    return find_gateway(api, kind, flags["service"]) if kind else find_sidecar(api, flags["sidecar_for"])
+
+
+def _gateway_to_register(flags: Flags, kind: str, proxy_id: str) -> dict[str, client.Json] | None:
+    if not flags["register"]:
+        return None
+    return gateway_definition(
+        kind,
+        flags["service"] or kind,
+        proxy_id,
+        address=flags["address"],
+        wan_address=flags["wan_address"],
+        binds=flags["bind_address"],
+        deregister_s=flags["deregister_after_critical"],
+    )
+
+
+def _config(api: Api, flags: Flags, proxy: Registered) -> dict[str, object]:
+    """Return the proxy's opaque configuration. The agent merges proxy-defaults only once it follows them."""
+    if flags["no_central_config"]:
+        return {}
+    defaults = cast(dict[str, Any], api.get_or_none("/v1/config/proxy-defaults/global") or {})
+    return {**(defaults.get("Config") or {}), **(proxy.get("Proxy", {}).get("Config") or {})}
+
+
+def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_ask: bool) -> BootstrapArguments:
+    ca_pem = ca_bundle("-grpc-ca-file", flags["grpc_ca_file"], flags["grpc_ca_path"])
+    return BootstrapArguments(
+        proxy_id=proxy["ID"],
+        service=proxy.get("Proxy", {}).get("DestinationServiceName") or proxy["Service"],
+        agent=agent_address(api, flags["grpc_addr"], ca_pem, may_ask=may_ask),
+        admin=_bound("-admin-bind", flags["admin_bind"]),
+        token=client.acl_token(),
+        datacenter=proxy.get("Datacenter", ""),
+        admin_access_log_path=flags["admin_access_log_path"],
+        ready=_ready_address(flags, proxy),
+        prometheus=PrometheusOptions(
+            flags["prometheus_scrape_path"],
+            flags["prometheus_backend_port"] or 0,
+            flags["prometheus_cert_file"],
+            flags["prometheus_key_file"],
+            ca_bundle("-prometheus-ca-file", flags["prometheus_ca_file"], flags["prometheus_ca_path"]),
+        ),
+        environment=os.environ,
+    )
+
+
+def _bound(flag: str, text: str, *, default_port: int | None = None) -> Address:
+    host, port = flag_address(flag, text, default_port=default_port)
+    return resolved(flag, host), port
+
+
+def _ready_address(flags: Flags, proxy: Registered) -> Address | None:
+    if flags["envoy_ready_bind_port"]:
+        return resolved("-envoy-ready-bind-address", flags["envoy_ready_bind_address"]), flags["envoy_ready_bind_port"]
+    if proxy.get("Kind") == "ingress-gateway" and flags["address"]:
+        address = _bound("-address", flags["address"], default_port=GATEWAY_PORT)
+        return None if address[1] == proxy.get("Port") else address  # the agent configures the registered port
+    return None
+
+
+def _bootstrap(api: Api, arguments: BootstrapArguments, config: dict[str, object]) -> str:
+    try:
+        return json.dumps(bootstrap(arguments, config), indent=2)
+    except InvalidRequest as error:
+        api.fail(f"cannot configure Envoy for {arguments.proxy_id}: {error}")
+
+
+def _restarts_hot(arguments: Sequence[str]) -> bool:
+    return any(one.partition("=")[0] == "--restart-epoch" for one in arguments)
+
+
+def _execute(api: Api, program: str, text: str, arguments: Sequence[str]) -> NoReturn:
+    """Replace this process with Envoy. The bootstrap has the ACL token, so it is passed in a file without a name."""
+    with tempfile.TemporaryFile() as file:
+        file.write(text.encode())
+        file.flush()
+        os.set_inheritable(file.fileno(), True)  # noqa: FBT003 - positional only
+        command = [program, "--config-path", f"/dev/fd/{file.fileno()}", *arguments]
+        if not _restarts_hot(arguments) and "--disable-hot-restart" not in arguments:
+            command.append("--disable-hot-restart")  # otherwise a host can run only one Envoy
+        sys.stderr.flush()
+        try:
+            os.execv(program, command)
+        except OSError as error:
+            api.fail(f"cannot start {program}: {error.strerror}; fix that, or give the proxy back with -release")
