@@ -200,7 +200,7 @@ bench: $(INSTALLED)/.ready $(ENVOY)/.ready $(TRAEFIK)/.ready  ## Compare with En
 
 WITH_ENVOY := PATH="$$PATH:$(CURDIR)/$(ENVOY)/bin:$(CURDIR)/$(NOMAD)/bin"
 
-examples: bytecode $(ENVOY)/.ready $(NOMAD)/.ready  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
+examples: bytecode $(ENVOY)/.ready  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
 	$(WITH_ENVOY) $(BIN)/python -m pytest -rs -n 3 tests/manual/examples.py $(ARGS)
 
 gateways: bytecode $(H2SPEC)/h2spec  ## Try gateways with real agents, clients and an ACME server (needs root and pebble)

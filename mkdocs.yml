@@ -105,6 +105,8 @@ nav:
           - how-to/overload-protection.md
           - how-to/upgrade.md
           - how-to/containers.md
+          - how-to/envoy.md
+          - how-to/nomad.md
           - how-to/multiple-datacenters.md
           - how-to/peering.md
           - how-to/mesh-gateways.md

@@ -9,7 +9,8 @@ from tests.support.namespaces import needs_namespaces
 pytestmark = [pytest.mark.e2e, needs_namespaces]
 
 
-@pytest.mark.parametrize("example", all_examples(), ids=str)
+# `make envoy` runs the page about Nomad, and then checks more.
+@pytest.mark.parametrize("example", [one for one in all_examples() if one.setup != "nomad"], ids=str)
 def test_the_example_runs_as_shown(example, tmp_path_factory):
     with SETUPS[example.setup](tmp_path_factory.mktemp("m")) as shells:  # a short path, for Unix sockets
         for step in example.steps:

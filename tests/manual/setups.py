@@ -69,6 +69,16 @@ def released(folder: Path) -> Iterator[dict[str, Shell]]:
         yield started
 
 
+@contextmanager
+def nomad(folder: Path) -> Iterator[dict[str, Shell]]:
+    """One host on which Nomad can create network namespaces, and leaves nothing on the machine, not even a cgroup."""
+    with empty(folder) as started:
+        shell = started[DEFAULT_HOST]
+        shell.require("mount -t tmpfs tmpfs /run && mount --make-rshared /run && umount --recursive /sys/fs/cgroup")
+        shell.make_private("/usr/local/bin")
+        yield started
+
+
 def _script(path: Path, command: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{command}\n")

@@ -1,0 +1,63 @@
+"""A real Nomad runs the Connect job of the manual's page against a cluster that enforces ACLs."""
+
+import json
+import re
+
+import pytest
+
+from tests.manual.pages import DEFAULT_HOST, Command, File, all_examples
+from tests.manual.setups import nomad
+from tests.support.needs import needs
+
+pytestmark = [pytest.mark.e2e, needs("ip", "iptables", "jq", "nomad", "envoy", as_root=True)]
+
+CALL = "nomad alloc exec -i=false -job -group {} -task app shop curl -sS -m 5 127.0.0.1:9191"
+
+
+@pytest.fixture(scope="module")
+def shell(tmp_path_factory):
+    """The host after the page's commands, which include an allowed and a denied call."""
+    [example] = [one for one in all_examples() if one.setup == "nomad"]
+    with nomad(tmp_path_factory.mktemp("n")) as shells:  # a short path, for Unix sockets
+        host = shells[DEFAULT_HOST]
+        try:
+            for step in example.steps:
+                if isinstance(step, File):
+                    host.save(step)
+                else:
+                    host.follow(step)
+        except AssertionError as error:
+            error.add_note(host.run("tail -n 40 *.log /var/lib/nomad/alloc/*/alloc/logs/*.stderr.0")[1])
+            raise
+        yield host
+
+
+def get(shell, path):
+    return json.loads(shell.require(f'curl -sSf -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" 127.0.0.1:8500{path}'))
+
+
+def test_the_host_has_no_port_of_the_job_and_no_worker(shell):
+    sidecars = [one for one in get(shell, "/v1/agent/services").values() if one.get("Kind")]
+    listening = set(map(int, re.findall(r":(\d+) ", shell.require("ss -Hltn"))))
+    assert len(sidecars) == 2
+    assert 8502 in listening
+    assert listening.isdisjoint({8080, 9191, *(one["Port"] for one in sidecars)})
+    assert get(shell, "/v1/agent/proxy/workers") == []
+
+
+def test_each_service_has_logged_in_and_has_a_token_for_its_own_name(shell):
+    tokens = [one for one in get(shell, "/v1/acl/tokens") if one.get("AuthMethod") == "nomad-workloads"]
+    assert sorted(identity["ServiceName"] for one in tokens for identity in one["ServiceIdentities"]) == ["api", "web"]
+
+
+def test_the_denied_call_is_denied_by_its_intention(shell):
+    rbac = "nomad alloc exec -i=false -job -group web -task app shop curl -s '127.0.0.2:19001/stats?filter=rbac.denied'"
+    shell.follow(Command(DEFAULT_HOST, f"{CALL.format('api')}; {rbac} | grep -v ': 0$'", expected=["...denied: ..."]))
+    shell.require("mesh intention create api web")
+    shell.follow(Command(DEFAULT_HOST, CALL.format("api"), expected=["This is web"]))
+
+
+def test_both_envoys_accept_their_configuration(shell):
+    rows = get(shell, "/v1/agent/proxy/status")
+    assert [(one["Owner"], one["Serving"], one["Problems"]) for one in rows] == [("external", True, [])] * 2
+    assert "Envoy rejected" not in shell.require("cat mesh.log")
