@@ -105,4 +105,4 @@ def _start_cluster(started: dict[str, Shell], secure: str) -> None:
         started[name].follow(Command(name, anonymous, expected=["403"]))
 
 
-SETUPS = {"empty": empty, "sample": sample, "installed": installed, "secured": secured, "released": released}
+SETUPS = {one.__name__: one for one in (empty, sample, installed, secured, released, nomad)}
