@@ -147,7 +147,7 @@ class Api:
             *AgentServicesApi(
                 host.state, host.sidecars, host.checks, runtime, datacenter, written=host.written
             ).routes(),
-            *AgentProxyApi(WorkerViews(host.workers), host.proxy_problems, runtime, datacenter).routes(),
+            *AgentProxyApi(WorkerViews(host.workers), host.proxy_problems, runtime, datacenter, host.external).routes(),
             *AgentConnectApi(
                 backend,
                 datacenter,

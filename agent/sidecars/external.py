@@ -35,6 +35,7 @@ class ExternalStatus(NamedTuple):
     approximations: tuple[str, ...] = ()
     envoy_versions: tuple[str, ...] = ()
     is_synced: bool = False
+    has_rejected: bool = False  # a resource was rejected by Envoy, or could not be encoded
 
 
 class ExternalProxies:

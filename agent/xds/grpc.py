@@ -227,7 +227,7 @@ class Connection:
             self._codec.reset(stream, PROTOCOL_ERROR)
 
     async def _write(self) -> None:
-        while True:
+        while not self._scope.cancel_called:
             data = self._codec.take()
             self._codec.drained.clear()
             if not data:

@@ -52,7 +52,7 @@ def test_every_module_says_what_it_is(path: Path) -> None:
     ("module", "unwanted"),
     [
         ("agent.cli.main, agent.cli.version", {"trio", "httpx", "rich", "msgspec", "cryptography"}),
-        ("agent.app", {"opentelemetry", "rich", "click", "re2"}),
+        ("agent.app", {"opentelemetry", "rich", "click", "re2", "google"}),
         ("agent.dataplane.worker", {"opentelemetry", "rich", "click", "httpx", "re2"}),
     ],
 )

@@ -1,12 +1,13 @@
 """/v1/agent/proxy: the configuration and live requests of this agent's proxy workers. Not in Consul."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Never, Protocol, TypedDict
+from typing import Literal, Never, Protocol, TypedDict
 
 from agent.api.local import endpoint_shapes
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
 from agent.http.request import NOT_FOUND, Answer, ApiRequest, ApiResponse, Route, json_response, text_response
+from agent.sidecars.external import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
 from mesh.errors import Unreachable
 from mesh.proxy.description import Description
@@ -32,11 +33,25 @@ class ProblemShape(TypedDict):
     Reason: str
 
 
+XdsState = Literal["not connected", "pending", "rejected", "synced"]
+
+
+class EnvoyShape(TypedDict):
+    """An external proxy, and the state of its xDS streams."""
+
+    ProxyId: str
+    Service: str
+    EnvoyVersions: tuple[str, ...]
+    XdsState: XdsState
+    Approximations: tuple[str, ...]
+
+
 class HeldConfiguration(TypedDict):
-    """The configuration loaded in each proxy worker."""
+    """The configuration loaded in each proxy worker, and the state of each external proxy."""
 
     Service: str
     Workers: tuple[endpoint_shapes.Description, ...]
+    Envoys: list[EnvoyShape]
     Problems: list[ProblemShape]
 
 
@@ -54,7 +69,12 @@ class AgentProxyApi:
     """The proxy inspection endpoints. They are local, so they work without servers or a leader."""
 
     def __init__(
-        self, views: Views, problems: Callable[[], Sequence[Problem]], runtime: Runtime, datacenter: str
+        self,
+        views: Views,
+        problems: Callable[[], Sequence[Problem]],
+        runtime: Runtime,
+        datacenter: str,
+        external: ExternalProxies | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -63,6 +83,7 @@ class AgentProxyApi:
         """
         self._views = views
         self._problems = problems
+        self._external = external
         self._runtime = runtime
         self._datacenter = datacenter
 
@@ -99,17 +120,36 @@ class AgentProxyApi:
             for problem in self._problems()
             if service in ("", problem.proxy_id, problem.service)
         ]
+        envoys = [one for one in self._envoys() if service in ("", one["ProxyId"], one["Service"])]
         try:
             workers = await self._views.describe(service)
         except Unreachable:
-            if not problems:
+            if not problems and not envoys:
                 raise
             workers = ()  # the problems may explain why no worker is running
-        if service and not problems and not any(worker.listeners or worker.certificates for worker in workers):
+        if (
+            service
+            and not (problems or envoys)
+            and not any(worker.listeners or worker.certificates for worker in workers)
+        ):
             return _not_served(service)
         described = tuple(map(endpoint_shapes.description_shape, workers))
-        shape: HeldConfiguration = {"Service": service, "Workers": described, "Problems": problems}
+        shape: HeldConfiguration = {"Service": service, "Workers": described, "Envoys": envoys, "Problems": problems}
         return json_response(shape)
+
+    def _envoys(self) -> Iterator[EnvoyShape]:
+        if self._external is None:
+            return
+        for proxy_id in sorted(self._external.ids):
+            proxy, status = self._external.get(proxy_id), self._external.status(proxy_id)
+            assert proxy is not None
+            yield {
+                "ProxyId": proxy_id,
+                "Service": proxy.sidecar.service,
+                "EnvoyVersions": status.envoy_versions,
+                "XdsState": _xds_state(status),
+                "Approximations": status.approximations,
+            }
 
     async def _tap(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
@@ -128,6 +168,14 @@ class AgentProxyApi:
             content_type=NDJSON_TYPE,
             stream=partial(stream_requests, take, partial(self._views.end_tap, key), count_max),
         )
+
+
+def _xds_state(status: ExternalStatus) -> XdsState:
+    if not status.streams:
+        return "not connected"
+    if status.has_rejected:
+        return "rejected"
+    return "synced" if status.is_synced else "pending"
 
 
 def _not_served(service: str) -> ApiResponse:

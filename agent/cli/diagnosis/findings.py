@@ -167,10 +167,18 @@ class Problem(msgspec.Struct, rename="pascal", frozen=True):
     reason: str
 
 
+class Envoy(msgspec.Struct, rename="pascal", frozen=True):
+    """An external proxy."""
+
+    proxy_id: str
+    approximations: tuple[str, ...]
+
+
 class Proxies(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/agent/proxy/config."""
 
     problems: tuple[Problem, ...]
+    envoys: tuple[Envoy, ...] = ()
 
 
 def of_agent(own: Own) -> Iterator[Finding]:
@@ -467,6 +475,11 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
         is_down = "in use" in problem.reason  # every call through that listener fails
         if is_down:
             fix = "stop the program that uses the port (see `ss -ltnp`), or register the service with another port"
+        elif problem.reason.startswith("Envoy rejected") or "is not sent to Envoy" in problem.reason:
+            is_down = True  # Envoy keeps the previous version, which may have outdated rules
+            fix = "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy"
+        elif "Envoys are connected" in problem.reason:
+            fix = "give each Envoy a registration of its own; `mesh proxy-config envoy` lists the connected ones"
         elif "the CA does not issue" in problem.reason:
             fix = "grant the permission to the service's token, correct its metadata, or finish upgrading the servers"
         elif remote := _REMOTE_UPSTREAM.match(problem.reason):
@@ -474,6 +487,10 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
         elif "not running yet" in problem.reason:
             fix = "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
+    for envoy in proxies.envoys:
+        for text in envoy.approximations:
+            fix = "remove or correct the setting, or run this service with the built-in proxy"
+            yield Finding("services", envoy.proxy_id, "warning", f"approximated in Envoy: {text}", fix)
 
 
 def of_silent(traffic: Traffic, overview: Overview) -> Iterator[Finding]:

@@ -1,7 +1,7 @@
-"""`mesh proxy-config listeners|routes|targets|endpoints|certs`: the live state of the local proxy workers."""
+"""`mesh proxy-config listeners|routes|targets|endpoints|certs|envoy`: the live state of the local proxies."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import click
@@ -12,6 +12,8 @@ from agent.cli.common.output import print_json, print_table, printable
 from mesh.proxy.target_report import circuit_breaker_state
 
 Row = dict[str, Json]
+
+_ENVOYS = "Envoys"  # the one section that the agent reports, and not each worker
 
 
 @dataclass(frozen=True)
@@ -71,13 +73,13 @@ def _show(view: View, *, service: str, output_format: str) -> None:
     listed = answer["Workers"]
     assert isinstance(listed, list)
     workers = [worker for worker in listed if isinstance(worker, dict)]
-    rows = _rows(workers, view)
+    rows = _rows([answer] if view.section == _ENVOYS else workers, view)
     if output_format == "json":
         state = [{name: worker.get(name) for name in ("Pid", "Version", "Refused", "Problems")} for worker in workers]
         print_json({view.section: rows, "Workers": state, "Problems": answer.get("Problems")})
         return
     print_table(list(view.columns), [[_cell(row, column) for column in view.columns.values()] for row in rows])
-    for line in _remarks(workers, answer.get("Problems")):
+    for line in (*_remarks(workers, answer.get("Problems")), *_envoy_remarks(answer.get(_ENVOYS), view)):
         click.echo(printable(line), err=True)
 
 
@@ -105,6 +107,17 @@ def _remarks(workers: Sequence[Row], problems: Json) -> list[str]:
         if isinstance(problem, dict):
             said[f"{problem.get('ProxyId')}: {problem.get('Reason')}"] = None
     return list(said)
+
+
+def _envoy_remarks(envoys: Json, view: View) -> Iterator[str]:
+    """Yield each external proxy's approximations, and a note if the table cannot include that proxy."""
+    for envoy in envoys if isinstance(envoys, list) else ():
+        if isinstance(envoy, dict):
+            approximations = envoy["Approximations"]
+            for text in approximations if isinstance(approximations, list) else ():
+                yield f"{envoy['ProxyId']}: approximated in Envoy: {text}"
+            if view.section != _ENVOYS:
+                yield f"{envoy['ProxyId']}: not listed; see `mesh proxy-config envoy`, and Envoy's /config_dump"
 
 
 def _local(unix_s: float) -> str:
@@ -235,6 +248,12 @@ _VIEWS = {
             "Proxy": "ProxyId", "Kind": "Kind", "Identity": _identity,
             "Serial": "SerialNumber", "Valid until": _validity,
         },
+    ),
+    "envoy": View(
+        "List the external proxies, with the state of their xDS streams, rejected resources and approximations.",
+        _ENVOYS,
+        key=("ProxyId",),
+        columns={"Proxy": "ProxyId", "Service": "Service", "Envoy": _list_of("EnvoyVersions"), "State": "XdsState"},
     ),
 }  # fmt: skip
 

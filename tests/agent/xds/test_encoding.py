@@ -1,0 +1,49 @@
+"""The conversion of rendered resources to protobuf."""
+
+import pytest
+
+from agent.xds.encoding import Encoder, printable
+from agent.xds.protos import parse
+from mesh.envoy.resources import CLUSTER, LISTENER, TYPE_PREFIX, Resources
+
+TCP_PROXY = f"{TYPE_PREFIX}envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy"
+
+
+def listener(config):
+    return {"name": "in", "filter_chains": [{"filters": [{"name": "filter", "typed_config": config}]}]}
+
+
+async def test_only_changed_resources_are_encoded_again():
+    encoder, kept = Encoder(), {"name": "a", "connect_timeout": "1.5s"}
+    listeners = {"in": listener({"@type": TCP_PROXY, "cluster": "a"})}
+    first = await encoder.encode(Resources(clusters={"a": kept, "b": {"name": "b"}}, listeners=listeners))
+    second = await encoder.encode(Resources(clusters={"a": kept, "b": {"name": "c"}}, listeners=listeners))
+    assert parse(CLUSTER, first[CLUSTER]["a"].body).connect_timeout.nanos == 500_000_000
+    assert second[LISTENER] is first[LISTENER]
+    assert second[CLUSTER]["a"] is first[CLUSTER]["a"]
+    assert second[CLUSTER]["b"].version != first[CLUSTER]["b"].version
+
+
+@pytest.mark.parametrize(
+    ("config", "named"),
+    [
+        ({"@type": TCP_PROXY, "clustre": "a"}, "clustre"),
+        ({"@type": f"{TYPE_PREFIX}acme.Filter"}, "acme.Filter"),
+        ({"@type": TCP_PROXY, "idle_timeout": "soon"}, "soon"),
+        ({"cluster": "a"}, "@type"),
+        ({"@type": 7}, "'in'"),
+        ([1], "'in'"),
+    ],
+)
+async def test_an_invalid_resource_is_named_and_does_not_affect_the_others(config, named):
+    encoder = Encoder()
+    snapshot = await encoder.encode(Resources(listeners={"in": listener(config), "out": {"name": "out"}}))
+    assert [one.body is None for one in snapshot[LISTENER].values()] == [True, False]
+    (problem,) = encoder.problems
+    assert named in problem
+    await encoder.encode(Resources(listeners={"in": {"name": "in"}}))
+    assert not encoder.problems
+
+
+def test_a_clients_text_becomes_one_line_without_keys():
+    assert printable("bad\n\x1b[0m: -----BEGIN EC PRIVATE KEY-----\nabc") == "bad ?[0m: (private key)"
