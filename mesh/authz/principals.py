@@ -24,6 +24,11 @@ class Principal(msgspec.Struct, frozen=True, omit_defaults=True):
         """The one service account or service that the value names, or "" if it stands for several."""
         return next((one for one in (self.account, self.service) if WILDCARD not in one), "")
 
+    @property
+    def matches_default_namespace(self) -> bool:
+        """True if the value covers the namespace of the callers that declare none."""
+        return _matches(self.namespace, DEFAULT_NAMESPACE)
+
     def matches(self, caller: ServiceRef, *, if_unknown: bool) -> bool:
         """Return whether the value matches a caller that has a certificate.
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from mesh.authz.policy_rules import PolicyRules
 from mesh.errors import Refused
 from mesh.model.claims import asked_claims, claim_of, provider_of
-from mesh.model.intention import Intention
+from mesh.model.intention import Intention, wildcard_for
 from mesh.model.permission import REMOTE_IP, SOURCE_IP, Permission, permissions_of
 from mesh.model.token_requirement import alternatives, failures
 from mesh.names import fold
@@ -39,6 +39,16 @@ class SourceRule(msgspec.Struct, frozen=True):
         """True if the rule has L7 permissions, or an AuthorizationPolicy with HTTP conditions that is not a dry run."""
         enforced = (rule for policy in self.policies if not policy.dry_run for rule in policy.rules)
         return bool(self.permissions) or any(rule.needs_http for rule in enforced)
+
+
+def deciding_intentions(rules: Iterable[SourceRule]) -> dict[str, SourceRule]:
+    """Return the intention that applies to each source. `rules` must be sorted by descending precedence."""
+    found: dict[str, SourceRule] = {}
+    for rule in rules:
+        # A wildcard matches every caller of its cluster, and the later rules have lower precedence.
+        if not rule.policies and wildcard_for(rule.source) not in found:
+            found.setdefault(rule.source, rule)
+    return found
 
 
 def claims_in(rules: Iterable[SourceRule]) -> frozenset[str]:

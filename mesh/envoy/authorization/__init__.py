@@ -1,0 +1,1 @@
+"""Intentions, AuthorizationPolicies and JWT issuers as Envoy's filters. Start at `filters`."""

@@ -1,0 +1,113 @@
+"""The filters that authorize a listener's traffic.
+
+The listener names them, and ECDS delivers their configurations. Every listener has the same filters whatever its rules
+are, so a change of the rules does not drain its connections. A listener accepts nothing until its rules have arrived.
+"""
+
+import json
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final
+
+from mesh.envoy.authorization.callers import CallerConditions, Cluster
+from mesh.envoy.authorization.denials import Denial, Denials
+from mesh.envoy.authorization.jwt import jwt_authentication
+from mesh.envoy.authorization.logic import Condition, any_of, negation
+from mesh.envoy.authorization.requests import REPEATED, RequestConditions
+from mesh.envoy.builder import Builder
+from mesh.envoy.proto import ADS, present, typed
+from mesh.envoy.resources import Approximation, Json
+from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
+
+DEFAULT_RULE: Final = "none"  # the name of the RBAC policy that stands for the default policy
+_LISTENERS_CACHED_MAX: Final = 512  # a change of endpoints renders a proxy again, with the same rules
+
+# Envoy has no filter that detects a repeated header, or that treats `_` in a name as `-` as many applications do.
+_HEADER_SCRIPT: Final = """\
+local reserved = {%s}
+function envoy_on_request(handle)
+  local headers, seen = handle:headers(), {}
+  for name in pairs(headers) do
+    if seen[name] then handle:streamInfo():dynamicMetadata():set("%s", name, true) end
+    seen[name] = true
+  end
+  for name in pairs(seen) do
+    if reserved[name] or reserved[(name:gsub("_", "-"))] then headers:remove(name) end
+  end
+end
+"""
+
+
+def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -> list[Json]:
+    """Return the HTTP or network filters that enforce `config.authorization`. `name` is unique within the proxy."""
+    if config.authorization is None:
+        return []
+    sidecar, clusters = builder.sidecar, []
+    if config.tls is not None:
+        clusters.append(Cluster(sidecar.trust_domain))
+        clusters += [Cluster(one.trust_domain, one.datacenter, one.peer) for one in sidecar.remote_bundles]
+    configurations, approximations = _configurations(
+        config.authorization,
+        tuple(clusters),
+        http=config.protocol == "http",
+        is_strict=config.tls is not None and config.tls.mode == "strict",
+        is_edge=config.is_chain and config.tls is None,
+    )
+    for one in approximations:
+        builder.approximate(one.feature, one.instead)
+    filters: list[Json] = []
+    for kind, configuration in configurations.items():
+        resource = f"{name}/{config.protocol}_{kind}"
+        builder.extensions[resource] = {"name": resource, "typed_config": configuration}
+        source = {"config_source": ADS, "type_urls": [configuration["@type"]]}
+        filters.append({"name": resource, "config_discovery": source})
+    return filters
+
+
+@lru_cache(maxsize=_LISTENERS_CACHED_MAX)
+def _configurations(
+    config: AuthorizationConfig, clusters: tuple[Cluster, ...], *, http: bool, is_strict: bool, is_edge: bool
+) -> tuple[dict[str, Json], frozenset[Approximation]]:
+    approximations: set[Approximation] = set()
+    tokens = config.tokens if http else ()
+    told = {name for rule in tokens for name in (rule.payload_header, *dict(rule.claim_headers)) if name}
+    taken = {place.name for rule in tokens if not rule.keeps for place in rule.places if place.kind == "header"}
+    callers = CallerConditions(clusters, approximations)
+    requests = RequestConditions(approximations, told | taken, is_edge=is_edge)
+    denials = list(Denials(config, callers, requests, http=http))
+    if is_strict:  # plaintext connections of a formerly permissive listener stay open while they drain
+        denials.append(Denial("mTLS is required", negation(callers.has_certificate)))
+    rules = present(
+        rules=_denying(one for one in denials if not one.audit),
+        shadow_rules=_denying(one for one in denials if one.audit),
+    )
+    if not http:
+        rbac = typed("filters.network.rbac.v3.RBAC", {"stat_prefix": "connect_authz", **rules})
+        return {"rbac": rbac}, frozenset(approximations)
+    script = {"default_source_code": _header_script(told)} if told or requests.tests_header_values else {}
+    jwt = jwt_authentication(tokens, routes_by_claims=bool(config.route_claims))
+    return {
+        "headers": typed("filters.http.lua.v3.Lua", script),
+        "jwt": typed("filters.http.jwt_authn.v3.JwtAuthentication", jwt),
+        "rbac": typed("filters.http.rbac.v3.RBAC", rules),
+    }, frozenset(approximations)
+
+
+def _header_script(reserved: Iterable[str]) -> Json:
+    """Return a script that marks repeated headers, and removes those that only the JWT filter may set."""
+    table = ", ".join(f"[{json.dumps(name)}] = true" for name in sorted(reserved))
+    return {"inline_string": _HEADER_SCRIPT % (table, REPEATED)}
+
+
+def _denying(denials: Iterable[Denial]) -> Json | None:
+    """Return RBAC rules with a policy for each label, or None if no call can be denied."""
+    by_rule: dict[str, list[Condition]] = {}
+    for one in denials:
+        if one.condition is not False:
+            by_rule.setdefault(one.rule or DEFAULT_RULE, []).append(one.condition)
+    policies = {
+        rule: {"permissions": [{"any": True}], "principals": [{"any": True} if matching is True else matching]}
+        for rule, conditions in by_rule.items()
+        for matching in (any_of(conditions),)
+    }
+    return {"action": "DENY", "policies": policies} if policies else None

@@ -1,0 +1,90 @@
+"""The configuration of Envoy's JWT filter. The agent fetches the keys, so Envoy needs no route to an issuer."""
+
+import base64
+import hashlib
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+
+from mesh.envoy.authorization.claims import payload_key
+from mesh.envoy.proto import present
+from mesh.envoy.resources import Json
+from mesh.errors import ConfigError
+from mesh.jwt.keys import read_keys
+from mesh.jwt.rules import TokenRule
+
+_PUBLIC_FIELDS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y")
+# Envoy rejects an empty JWKS. No JWT has this key's algorithm, so every JWT fails.
+_UNUSABLE_KEY: Final = {
+    "kty": "RSA",
+    "alg": "RS-none",
+    "e": "AQAB",
+    "n": base64.urlsafe_b64encode(b"\xff" + hashlib.shake_128().digest(254) + b"\xff").decode().rstrip("="),
+}
+
+
+def jwt_authentication(rules: Sequence[TokenRule], *, routes_by_claims: bool) -> Json:
+    """Return the fields of a `JwtAuthentication` that verifies JWTs as `mesh.jwt.callers` does."""
+    if not rules:
+        return {}
+    named = {f"issuer_{number}": rule for number, rule in enumerate(rules)}
+    enforcing = [name for name, rule in named.items() if rule.refuses]
+    steps = [([name], "allow_missing_or_failed") for name in named if name not in enforcing]
+    steps += [(enforcing, "allow_missing")] if enforcing else []
+    providers: dict[str, Json] = {}
+    for at, (names, _) in enumerate(steps):
+        later = [named[name] for others, _ in steps[at + 1 :] for name in others]
+        for name in names:
+            providers[name] = _provider(named[name], later, routes_by_claims=routes_by_claims)
+    requirements = [
+        {"requires_any": {"requirements": [*({"provider_name": name} for name in names), {otherwise: {}}]}}
+        for names, otherwise in steps
+    ]
+    requires = requirements[0] if len(requirements) == 1 else {"requires_all": {"requirements": requirements}}
+    return {"providers": providers, "rules": [{"match": {"prefix": ""}, "requires": requires}]}
+
+
+def _provider(rule: TokenRule, later: Sequence[TokenRule], *, routes_by_claims: bool) -> Json:
+    """Return a `JwtProvider`. It leaves a JWT in the request if one of the `later` rules must verify it too."""
+    keys = _usable_keys(rule.keys)
+    is_shared = any(one.issuer == rule.issuer and set(one.places) & set(rule.places) for one in later)
+    return present(
+        issuer=rule.issuer,
+        audiences=list(rule.audiences),
+        local_jwks={"inline_string": msgspec.json.encode({"keys": keys or (_UNUSABLE_KEY,)}).decode()},
+        from_headers=[
+            present(name=place.name, value_prefix=prefix)
+            for place in rule.places
+            if place.kind == "header"
+            for prefix in dict.fromkeys((place.prefix, place.prefix.lower(), place.prefix.upper()))
+        ],
+        from_params=[place.name for place in rule.places if place.kind == "query"],
+        from_cookies=[place.name for place in rule.places if place.kind == "cookie"],
+        clock_skew_seconds=max(1, round(rule.skew_s)),  # 0 would select Envoy's default
+        forward=rule.keeps or is_shared,
+        forward_payload_header=rule.payload_header,
+        pad_forward_payload_header=rule.payload_padded,
+        claim_to_headers=[{"header_name": name, "claim_name": ".".join(path)} for name, path in rule.claim_headers],
+        payload_in_metadata=payload_key(rule.provider),
+        normalize_payload_in_metadata=present(space_delimited_claims=list(rule.lists)),
+        clear_route_cache=routes_by_claims,
+    )
+
+
+@lru_cache(maxsize=64)
+def _usable_keys(jwks: str) -> tuple[Json, ...]:
+    """Return the keys that workers accept. Envoy would also accept shared secrets and short RSA keys."""
+    if not _has_keys(jwks):
+        return ()
+    listed = msgspec.json.decode(jwks)["keys"]
+    usable = (key for key in listed if _has_keys(msgspec.json.encode({"keys": [key]})))
+    return tuple({name: key[name] for name in _PUBLIC_FIELDS if isinstance(key.get(name), str)} for key in usable)
+
+
+def _has_keys(jwks: str | bytes) -> bool:
+    try:
+        return bool(read_keys(jwks))
+    except ConfigError:
+        return False
