@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks.envoy import find_envoy
 from mesh.authz import Policy, source_rules
-from tests.interop.envoy_rbac import envoy_policies
+from tests.interop.envoy_rbac import envoy_policies, with_intentions
 from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
 
 PER_SET = 10
@@ -45,7 +45,11 @@ def _against_envoy(rng, cases):
     done = 0
     while done < cases:
         sets = [(make_rules(rng), rng.random() < 0.5) for _ in range(min(SETS_PER_ENVOY, (cases - done) // PER_SET))]
-        with tempfile.TemporaryDirectory() as folder, envoy_policies(Path(folder), sets, binary=find_envoy()) as envoy:
+        listeners = [with_intentions(rules, default_allow=default_allow) for rules, default_allow in sets]
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            envoy_policies(Path(folder), listeners, binary=find_envoy()) as envoy,
+        ):
             for number, (rules, default_allow) in enumerate(sets):
                 policy = _policy(rules, default_allow)
                 for _ in range(PER_SET):

@@ -88,7 +88,6 @@ from agent.state.request_limits import Operation, RequestLimits
 from agent.state.usage_reports import report
 from agent.system.runtime import Runtime
 from agent.telemetry.metrics import MergedMetrics, Metrics
-from agent.workers.views import WorkerViews
 from mesh.acl.usage import Note
 from mesh.model.acl import Mode
 from mesh.signals.report import SignalsAsked
@@ -147,7 +146,7 @@ class Api:
             *AgentServicesApi(
                 host.state, host.sidecars, host.checks, runtime, datacenter, written=host.written
             ).routes(),
-            *AgentProxyApi(WorkerViews(host.workers), host.proxy_problems, runtime, datacenter, host.external).routes(),
+            *AgentProxyApi(host.views, host.proxy_problems, runtime, datacenter, host.external).routes(),
             *AgentConnectApi(
                 backend,
                 datacenter,

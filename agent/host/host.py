@@ -37,6 +37,7 @@ from agent.system.cluster_time import ClusterTime
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
 from agent.workers.edges import EdgePolls, EdgeReporter, TrafficMemory
+from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.failed_hosts import FailedHosts
 from agent.workers.groups import HostWorkers
 from agent.workers.process import default_workers
@@ -165,9 +166,15 @@ class Host:
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
         self._failed_hosts = FailedHosts(lambda: self.workers.workers)
-        self.traffic = TrafficMemory(self.workers)
+        self.external_traffic = ExternalTraffic(trio.current_time)
+        self.views = WorkerViews(self.workers, self.external_traffic)
+        self.traffic = TrafficMemory(self.workers, self.external_traffic)
         self._signals = SignalReader(
-            self.workers, time.unix_time_s, self.leaves.ends, partial(self.sidecars.silent, config.node_name)
+            self.workers,
+            time.unix_time_s,
+            self.leaves.ends,
+            partial(self.sidecars.silent, config.node_name),
+            self.external_traffic,
         )
         self._edges = self._make_edges(polls, cluster_size)
         self._configured_services: set[str] = set()  # IDs from configuration files
@@ -179,7 +186,7 @@ class Host:
         return EdgeReporter(
             polls,
             self.traffic,
-            WorkerViews(self.workers),
+            self.views,
             self._signals.answer,
             self._runtime.random_source("edges"),
             node=self._config.node_name,

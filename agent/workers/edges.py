@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from agent.dataplane.control import Observed, ObservedReply
 from agent.rpc.traffic_calls import EdgesAsked, EdgesPollCall
 from agent.system.backoff import backoff_s
+from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker
 from mesh.authz.observed import MINUTES, ObservedListener, merged
 from mesh.errors import LimitExceeded, MeshError, Unreachable
@@ -71,8 +72,9 @@ class TrafficMemory:
     A worker's own history is lost when it exits, so the agent copies it every 60 s.
     """
 
-    def __init__(self, supervisor: Workers) -> None:
+    def __init__(self, supervisor: Workers, external: ExternalTraffic | None = None) -> None:
         self._supervisor = supervisor
+        self._external = external
         self._last: dict[int, tuple[float, tuple[ObservedListener, ...]]] = {}  # pid -> (time of the copy, listeners)
 
     async def run(self) -> None:
@@ -107,7 +109,8 @@ class TrafficMemory:
             for seen in answers.values()
             for one in seen
         ]
-        return _bounded(merged([*found, *gone]))
+        external = () if self._external is None else self._external.observed(since_s)
+        return _bounded(merged([*found, *gone, *external]))
 
     async def _ask(self, since_s: float) -> tuple[dict[int, tuple[ObservedListener, ...]], list[Unreachable]]:
         """Ask each proxy worker for its traffic of the last `since_s` seconds.

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Count, CountReply
 from agent.workers.edges import Workers
+from agent.workers.external_traffic import PID, ExternalTraffic
 from agent.workers.place import Worker
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.signals.egress import EgressHistory
@@ -32,7 +33,9 @@ class SignalReader:
         unix_time_s: Callable[[], float],
         certificate_ends: Callable[[], dict[str, float]],
         silent: Callable[[], tuple[Silent, ...]],
+        external: ExternalTraffic,
     ) -> None:
+        self._external = external
         self._supervisor = supervisor
         self._unix_time_s = unix_time_s
         self._certificate_ends = certificate_ends
@@ -70,6 +73,6 @@ class SignalReader:
         async with trio.open_nursery() as nursery:
             for worker in workers:
                 nursery.start_soon(ask, worker)
-        self._memory.take(found, trio.current_time(), self._unix_time_s())
+        self._memory.take({**found, PID: self._external.shown()}, trio.current_time(), self._unix_time_s())
         self._egress.take({pid: shown.egress for pid, shown in found.items()}, (worker.pid for worker in workers))
-        self._memory.forget(self._memory.known - {worker.pid for worker in workers})
+        self._memory.forget(self._memory.known - {PID, *(worker.pid for worker in workers)})

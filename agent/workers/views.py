@@ -7,8 +7,9 @@ import trio
 
 from agent.dataplane.control import Describe, DescribeReply, EndTap, Nack, Reply, Request, Tap, TapReply
 from agent.workers.edges import Workers
+from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker
-from mesh.errors import Refused, Unreachable
+from mesh.errors import ConfigError, LimitExceeded, Refused, Unreachable
 from mesh.names import fold
 from mesh.proxy.description import Description
 from mesh.proxy.tap import TapFilter, TapRecord
@@ -41,6 +42,10 @@ async def _ask_all(workers: tuple[Worker, ...], request: Request) -> dict[int, R
     return dict(sorted(replies.items()))
 
 
+def _is_target_of(target: str, service: str) -> bool:
+    return fold(parse_target(without_port(target))[0].name) == fold(service)
+
+
 def _reports(seen: Description, service: str, node: str) -> Iterator[TargetReport]:
     callers = {one.proxy_id: one.service for one in seen.listeners}
     passed_over: dict[tuple[str, str, str], list[EndpointReport]] = {}
@@ -48,7 +53,7 @@ def _reports(seen: Description, service: str, node: str) -> Iterator[TargetRepor
         key = one.proxy_id, one.listener, one.target
         passed_over.setdefault(key, []).append(EndpointReport(one.endpoint, one.state, one.ejection, one.ejected_s))
     for target in seen.targets:
-        if fold(parse_target(without_port(target.target))[0].name) == fold(service):
+        if _is_target_of(target.target, service):
             yield TargetReport(
                 worker=f"{node} {seen.pid} {target.proxy_id} {target.listener}",
                 caller=callers.get(target.proxy_id, ""),
@@ -63,7 +68,8 @@ def _reports(seen: Description, service: str, node: str) -> Iterator[TargetRepor
 class WorkerViews:
     """Diagnostic queries to all proxy workers of this agent. Workers that are starting or outdated are skipped."""
 
-    def __init__(self, supervisor: Workers) -> None:
+    def __init__(self, supervisor: Workers, external: ExternalTraffic) -> None:
+        self._external = external
         self._supervisor = supervisor
 
     @property
@@ -86,22 +92,35 @@ class WorkerViews:
 
     async def reports(self, service: str, node: str) -> tuple[TargetReport, ...]:
         """Return the local sidecars' statistics for the upstream `service`. `node` is this host's name."""
-        found: list[TargetReport] = []
+        found = [one for one in self._external.reports(node) if _is_target_of(one.target, service)]
         workers = tuple(worker for worker in self._supervisor.workers if worker.protocol >= WORKER_PROTOCOL)
         for reply in (await _ask_all(workers, Describe(towards=service))).values():
             if isinstance(reply, DescribeReply):
                 found.extend(_reports(reply.description, service, node))
         return tuple(found[:REPORTS_MAX])
 
+    async def serves(self, service: str) -> bool:
+        """Return whether a worker or an external proxy serves the service. Raises Unreachable like `describe`."""
+        if any(one.service == service for one in self._external.proxies.values()):
+            return True
+        return any(one.service == service for worker in await self.describe(service) for one in worker.listeners)
+
     async def tap(self, key: str, wanted: TapFilter) -> tuple[tuple[TapRecord, ...], int]:
-        """Poll the tap (live view of requests) with the ID `key` on all proxy workers.
+        """Poll the tap (live view of requests) with the ID `key` on all proxy workers and external proxies.
 
         Returns the requests that match `wanted` and completed since the previous poll, oldest first, and the number of
         records that the workers dropped. Raises Unreachable if no worker responds, and Refused if one rejects the tap.
         """
         records: list[TapRecord] = []
         dropped = 0
-        for reply in (await _ask_all(self._workers, Tap(key, wanted))).values():
+        if self._external.proxies:
+            try:
+                logged, dropped = self._external.taps.take(key, wanted)
+            except (ConfigError, LimitExceeded) as error:
+                raise Refused(str(error)) from error
+            records += logged
+        workers = () if self._external.proxies and not self._supervisor.workers else self._workers
+        for reply in (await _ask_all(workers, Tap(key, wanted))).values():
             match reply:
                 case TapReply(records=some, dropped=lost):
                     records.extend(some)
@@ -116,5 +135,6 @@ class WorkerViews:
 
         A worker that misses this request stops the tap after a timeout.
         """
+        self._external.taps.end(key)
         with contextlib.suppress(Unreachable):
             await _ask_all(self._workers, EndTap(key))

@@ -19,7 +19,7 @@ from mesh.authz.peers import DEFAULT_PRECEDENCE, peer_caller
 from mesh.authz.policy_rules import PolicyRules
 from mesh.authz.policy_set import CALLERS_MAX, CallerPolicies, PolicySet
 from mesh.authz.request_match import RequestMatch
-from mesh.authz.rules import SourceRule
+from mesh.authz.rules import SourceRule, deciding_intentions
 from mesh.authz.verdict import Condition, verdict_of
 from mesh.authz.verdict import Verdict as Verdict
 from mesh.errors import ConfigError
@@ -111,12 +111,9 @@ class Policy:
         self._policies: PolicySet | None = None
         self._by_caller: dict[str | ServiceRef, _CallerRules] = {}
         given = list(rules)
-        for rule in given:
-            # A wildcard matches every caller of its cluster, and the later rules have lower precedence.
-            if rule.policies or wildcard_for(rule.source) in self._by_source:
-                continue
+        for source, rule in deciding_intentions(given).items():
             decider = self._compile(rule, service, default_allow=default_allow, http=http, audit=audit or rule.audit)
-            self._by_source.setdefault(rule.source, decider)
+            self._by_source[source] = decider
         self._otherwise: Verdict | Requests = self._by_source.get(WILDCARD, default)
         policies = [policy for rule in given for policy in rule.policies]
         if policies:

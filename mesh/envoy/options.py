@@ -19,6 +19,8 @@ class Options(msgspec.Struct, frozen=True):
     trace_form: TraceForm = "w3c"
     trace_follows_callers: bool = True
     directory: dict[str, str] = {}
+    log_key: str = ""  # the secret with which Envoy sends its access logs to the agent; empty: it sends none
+    revocations: dict[str, int] = {}  # how often access to each port was withdrawn, by the port's name
 
 
 def options_for(proxy: Proxy, shared: WorkerConfig) -> Options:

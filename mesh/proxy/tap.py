@@ -110,6 +110,18 @@ def compile_filter(wanted: TapFilter) -> Callable[[LoggedExchange], bool]:
     return matches
 
 
+def record_matches(wanted: TapFilter, record: TapRecord) -> bool:
+    """Apply the predicate of `compile_filter` to a finished record."""
+    low, high = _statuses(wanted.status)
+    return (
+        low <= record.status <= high
+        and wanted.method.upper() in ("", record.method)
+        and record.path.startswith(wanted.path_prefix)
+        and wanted.source in ("", record.source)
+        and wanted.target in ("", record.target)
+    )
+
+
 def _statuses(given: str) -> tuple[int, int]:
     if not given:
         return 0, 999

@@ -1,74 +1,28 @@
-"""Intentions compiled to Envoy's RBAC, as Consul's control plane does it, and a real Envoy that decides by them.
-
-Many rule sets share one Envoy: a route per set, chosen by a header, each with RBAC of its own. Who calls is a header,
-too: principals that match certificates would decide the same.
-"""
+"""A real Envoy that authorizes callers with the filters of `mesh.envoy.authorization`, on a listener for each rule set."""
 
 import contextlib
+import socket
+import ssl
 from collections.abc import Iterator, Sequence
-from http.client import HTTPConnection
+from http.client import HTTPResponse
 from pathlib import Path
 
-from mesh.model.intention import Intention
-from tests.support.envoy_peer import HTTP, LIMIT_S, endpoint, running
+from mesh.authz import source_rules
+from mesh.envoy.authorization.filters import authorization_filters
+from mesh.envoy.builder import Builder
+from mesh.envoy.options import Options
+from mesh.envoy.proto import extension
+from mesh.model.intention import split_source
+from mesh.names import ServiceRef
+from mesh.proxy.sidecar_config import InboundListener, TrustBundle
+from mesh.proxyconfig.listener import listener_config
+from tests.support.envoy_peer import LIMIT_S, endpoint, running
 from tests.support.loopback import free_ports
 from tests.support.policy_cases import SERVICE, Case
+from tests.support.workers import Authority
 
-_RBAC = f"{HTTP}.http.rbac.v3.RBAC"
-_SOURCE, _SET = "x-rbac-source", "x-rbac-set"
-
-
-def rbac_of(intentions: Sequence[Intention], *, default_allow: bool) -> dict:
-    """The rules whose effect differs from the default, each without what a rule before it has decided."""
-    rules = [one for one in intentions if one.destination in (SERVICE, "*")]
-    rules.sort(key=lambda one: -one.precedence)
-    first: dict[str, Intention] = {}
-    for rule in rules:  # of equal sources the one of higher precedence is the only one
-        first.setdefault(rule.source, rule)
-    kept = "deny" if default_allow else "allow"
-    policies = {}
-    decided: list[dict] = []
-    for number, rule in enumerate(first.values()):
-        principal = _all([_principal(rule.source), *({"not_id": one} for one in decided)], "and_ids", "ids")
-        permissions = _permissions(rule, kept) if rule.permissions else [{"any": True}] * (rule.action == kept)
-        if permissions:
-            policies[str(number)] = {"principals": [principal], "permissions": permissions}
-        decided.append(_principal(rule.source))
-    return {"action": "DENY" if default_allow else "ALLOW", "policies": policies}
-
-
-def _all(parts: list[dict], key: str, inner: str) -> dict:
-    return parts[0] if len(parts) == 1 else {key: {inner: parts}}
-
-
-def _principal(source: str) -> dict:
-    if source == "*":
-        return {"any": True}
-    return {"header": {"name": _SOURCE, "string_match": {"exact": source}}}
-
-
-def _permissions(rule: Intention, kept: str) -> list[dict]:
-    found, before = [], []
-    for permission in rule.permissions:
-        condition = _condition(permission["HTTP"])
-        if permission["Action"] == kept:
-            found.append(_all([condition, *({"not_rule": one} for one in before)], "and_rules", "rules"))
-        before.append(condition)
-    return found
-
-
-def _condition(http: dict) -> dict:
-    parts = []
-    for field, kind in (("PathExact", "exact"), ("PathPrefix", "prefix")):
-        if field in http:
-            parts.append({"url_path": {"path": {kind: http[field].replace("%61", "a")}}})
-    if "PathRegex" in http:
-        parts.append({"url_path": {"path": {"safe_regex": {"regex": http["PathRegex"]}}}})
-    parts.extend({"header": header_of(one)} for one in http.get("Header", ()))
-    if "Methods" in http:
-        methods = [{"header": {"name": ":method", "string_match": {"exact": one}}} for one in http["Methods"]]
-        parts.append(_all(methods, "or_rules", "rules"))
-    return _all(parts, "and_rules", "rules")
+PEER = "partner"
+_AUDIT = "%DYNAMIC_METADATA(envoy.filters.http.rbac:shadow_engine_result)%"
 
 
 def header_of(wanted: dict) -> dict:
@@ -82,65 +36,125 @@ def header_of(wanted: dict) -> dict:
     return {**matcher, "string_match": {"safe_regex": {"regex": wanted["Regex"]}}}
 
 
+def inbound(rules, *, protocol="http", **fields) -> InboundListener:
+    """Return a permissive listener with these rules."""
+    return InboundListener("127.0.0.1", 1, "127.0.0.1", 2, protocol, tuple(rules), mtls="permissive", **fields)
+
+
+def with_intentions(intentions, *, default_allow: bool) -> InboundListener:
+    """Return a listener with the rules of stored intentions."""
+    return inbound(source_rules(intentions), default_allow=default_allow)
+
+
 class EnvoyPolicies:
-    """A running Envoy with one RBAC per rule set and default."""
+    """The clients of the listeners, which are numbered from 0."""
 
-    def __init__(self, port: int) -> None:
-        self._connection = HTTPConnection("127.0.0.1", port, timeout=LIMIT_S)
+    def __init__(self, directory: Path, listeners: Sequence[InboundListener]) -> None:
+        self.ports = free_ports(len(listeners))
+        self._directory = directory
+        self._listeners = listeners
+        self._authorities = {"": Authority(), PEER: Authority("99999999-2222-3333-4444-555555555555")}
+        own, peer = self._authorities.values()
+        bundle = TrustBundle(peer.trust_domain, "dc1", (peer.root.root_cert_pem,), PEER)
+        self._sidecar = own.sidecar(SERVICE, remote_bundles=(bundle,))
+        self._contexts: dict[ServiceRef, ssl.SSLContext] = {}
 
-    def close(self) -> None:
-        self._connection.close()
+    def configuration(self) -> dict:
+        """Return Envoy's configuration. The extensions that ECDS would deliver are inline."""
+        sidecar = self._sidecar
+        own = {
+            "certificate_chain": {"inline_string": sidecar.certificate_chain_pem},
+            "private_key": {"inline_string": sidecar.private_key_pem},
+        }
+        roots = {"inline_string": "".join(one.root.root_cert_pem for one in self._authorities.values())}
+        common = {"tls_certificates": [own], "validation_context": {"trusted_ca": roots}}
+        context = {"require_client_certificate": True, "common_tls_context": common}
+        tls = extension("tls", "transport_sockets.tls.v3.DownstreamTlsContext", context)
+        listeners = [
+            {
+                "name": str(port),
+                **endpoint(port),
+                "listener_filters": [extension("inspector", "filters.listener.tls_inspector.v3.TlsInspector")],
+                "filter_chains": [
+                    {"filter_chain_match": {"transport_protocol": "tls"}, "transport_socket": tls, "filters": filters},
+                    {"filters": filters},
+                ],
+            }
+            for port, filters in zip(self.ports, map(self._filters, self._listeners), strict=True)
+        ]
+        runtime = {"name": "base", "static_layer": {"re2.max_program_size.error_level": 2**20}}
+        return {"static_resources": {"listeners": listeners}, "layered_runtime": {"layers": [runtime]}}
+
+    def _filters(self, listener: InboundListener) -> list[dict]:
+        builder = Builder(self._sidecar, Options())
+        named = authorization_filters(builder, "in", listener_config(self._sidecar, listener))
+        filters = [builder.extensions[one["name"]] for one in named]
+        if listener.protocol == "tcp":
+            return [*filters, extension("echo", "filters.network.echo.v3.Echo")]
+        shown = {
+            "x-audit": _AUDIT,
+            **{f"x-saw-{one}": f"%REQ({one})%" for one in ("authorization", "x-user", "x_user")},
+        }
+        route = {
+            "match": {"prefix": "/"},
+            "direct_response": {"status": 200},
+            "response_headers_to_add": [{"header": {"key": key, "value": value}} for key, value in shown.items()],
+        }
+        manager = {
+            "stat_prefix": "in",
+            "normalize_path": True,
+            "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
+            "http_filters": [*filters, extension("router", "filters.http.router.v3.Router")],
+        }
+        return [extension("http", "filters.network.http_connection_manager.v3.HttpConnectionManager", manager)]
+
+    def _connect(self, number: int, caller: ServiceRef) -> socket.socket:
+        sock = socket.create_connection(("127.0.0.1", self.ports[number]), LIMIT_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if not caller.name:
+            return sock
+        if caller not in self._contexts:
+            peer, name = split_source(caller.name)
+            leaf = self._authorities[peer].leaf(
+                name, namespace=caller.namespace, service_account=caller.service_account
+            )
+            path = self._directory / "caller.pem"
+            path.write_text("".join(leaf))
+            context = self._contexts[caller] = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.load_verify_locations(cadata=self._sidecar.trust_roots_pem[0])
+            context.load_cert_chain(path)
+        return self._contexts[caller].wrap_socket(sock)
+
+    def connects(self, number: int, caller: ServiceRef) -> bool:
+        """Return whether a TCP listener serves the caller."""
+        with self._connect(number, caller) as sock, contextlib.suppress(ConnectionError, ssl.SSLEOFError):
+            sock.sendall(b"plain text")
+            return bool(sock.recv(100))
+        return False
+
+    def request(self, number, caller, method="GET", target="/", headers=(), host="api.example") -> HTTPResponse:
+        """Return the response to a request. Header values are bytes."""
+        lines = [f"{method} {target} HTTP/1.1".encode(), f"host: {host}".encode()]
+        lines += [name.encode() + b": " + value for name, value in headers]
+        with self._connect(number, caller) as sock, HTTPResponse(sock, method=method) as response:
+            sock.sendall(b"\r\n".join([*lines, b"", b""]))
+            response.begin()
+            return response
 
     def allows(self, number: int, case: Case) -> bool:
-        """Envoy's verdict on the case, under set `number` of those it was started with."""
-        self._connection.putrequest(case.method, case.head.target.decode(), skip_host=True, skip_accept_encoding=True)
-        for name, value in (("host", "api.example"), (_SOURCE, case.source), (_SET, str(number)), *case.headers):
-            self._connection.putheader(name, value)
-        self._connection.endheaders()
-        response = self._connection.getresponse()
-        response.read()
-        assert response.status in (200, 403), response.status
-        return response.status == 200
-
-
-def _configuration(port: int, sets: Sequence[tuple[Sequence[Intention], bool]]) -> dict:
-    routes = [
-        {
-            "match": {"prefix": "/", "headers": [{"name": _SET, "string_match": {"exact": str(number)}}]},
-            "direct_response": {"status": 200},
-            "typed_per_filter_config": {
-                "envoy.filters.http.rbac": {
-                    "@type": f"{_RBAC}PerRoute",
-                    "rbac": {"rules": rbac_of(intentions, default_allow=default_allow)},
-                }
-            },
-        }
-        for number, (intentions, default_allow) in enumerate(sets)
-    ]
-    manager = {
-        "@type": f"{HTTP}.network.http_connection_manager.v3.HttpConnectionManager",
-        "stat_prefix": "in",
-        "normalize_path": True,
-        "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
-        "http_filters": [
-            {"name": "envoy.filters.http.rbac", "typed_config": {"@type": _RBAC}},
-            {"name": "envoy.filters.http.router", "typed_config": {"@type": f"{HTTP}.http.router.v3.Router"}},
-        ],
-    }
-    filters = [{"name": "envoy.filters.network.http_connection_manager", "typed_config": manager}]
-    return {
-        "static_resources": {"listeners": [{"name": "in", **endpoint(port), "filter_chains": [{"filters": filters}]}]}
-    }
+        """Return Envoy's verdict on a case."""
+        headers = [(name, value.encode()) for name, value in case.headers]
+        status = self.request(number, ServiceRef(case.source), case.method, case.target, headers).status
+        assert status in (200, 403), status
+        return status == 200
 
 
 @contextlib.contextmanager
 def envoy_policies(
-    directory: Path, sets: Sequence[tuple[Sequence[Intention], bool]], *, binary: str = "envoy"
+    directory: Path, listeners: Sequence[InboundListener], *, binary: str = "envoy"
 ) -> Iterator[EnvoyPolicies]:
-    """An Envoy that knows these rule sets, each with its default; the process ends with the block."""
-    (port,) = free_ports(1)
-    with (
-        running(directory, _configuration(port, sets), [port], binary=binary),
-        contextlib.closing(EnvoyPolicies(port)) as policies,
-    ):
+    """Run an Envoy with these listeners until the block ends."""
+    policies = EnvoyPolicies(directory, listeners)
+    with running(directory, policies.configuration(), policies.ports[-1:], binary=binary):
         yield policies

@@ -1,13 +1,31 @@
-"""A real Envoy, given intentions as Consul compiles them to RBAC, and our policy decide alike."""
+"""A real Envoy, with the filters that Mesh renders, authorizes calls as a worker does."""
 
 import os
 import random
+import time
+from collections import Counter
 from dataclasses import replace
 
 import pytest
 
-from mesh.authz import Policy, source_rules
-from tests.interop.envoy_rbac import envoy_policies
+from mesh.authz import Policy, SourceRule, source_rules
+from mesh.authz.peers import peer_caller, with_peers
+from mesh.authz.policy_rules import PolicyRule, PolicyRules
+from mesh.authz.rules import claims_in
+from mesh.http.head import Origin, RequestHead
+from mesh.http.path import normalize_path
+from mesh.jwt.callers import Callers
+from mesh.jwt.rules import TokenRule
+from mesh.model.claims import claim_name
+from mesh.model.intention import Intention
+from mesh.model.permission import HOST, PATH, SOURCE_IP, Permission, ValueList
+from mesh.model.workload_identity import UNVERIFIED
+from mesh.names import ServiceRef
+from mesh.resources.document import Document
+from mesh.resources.istio.authorization import at_port, stored_policy, with_policies
+from tests.mesh.resources.istio_rules import POLICY_NAMESPACE, PORTS, SERVICES, random_call, random_policy
+from tests.support.issuers import ISSUER, jwks, token
+from tests.interop.envoy_rbac import PEER, envoy_policies, inbound, with_intentions
 from tests.support.needs import needs
 from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
 
@@ -25,7 +43,7 @@ def cases(rng, *, repeats):
         for number, (rules, default_allow) in enumerate(sets)
         for _ in range(10)
     ]
-    return sets, requests
+    return [with_intentions(rules, default_allow=default_allow) for rules, default_allow in sets], requests
 
 
 def ours(case):
@@ -40,8 +58,142 @@ def test_envoy_and_we_decide_alike(tmp_path):
             assert envoy.allows(number, case) is ours(case) is oracle(case), case
 
 
-def test_a_repeated_header_never_gets_in_where_envoy_refuses(tmp_path):
+def test_envoy_allows_no_request_with_repeated_headers_that_a_worker_denies(tmp_path):
     sets, requests = cases(random.Random(SEED + 1), repeats=True)
     with envoy_policies(tmp_path, sets) as envoy:
         for number, case in requests:
-            assert not ours(case) or envoy.allows(number, case), case
+            assert ours(case) or not envoy.allows(number, case), case
+
+
+WEB = ServiceRef("web")
+ISSUERS = tuple(TokenRule(issuer=name, keys=jwks()) for name in ("issuer", "other"))
+
+
+def bearer(**claims):
+    now = int(time.time())
+    return "authorization", b"Bearer " + token(**{"exp": now + 3600, "nbf": now - 60, **claims})
+
+
+def of_worker(listener, caller, method="GET", target="/", headers=(), host="api.example"):
+    """Return `allow`, `audit` or the status of the denial."""
+    http = listener.protocol == "http"
+    policy = Policy(listener.intentions, default_allow=listener.default_allow, http=http, audit=listener.audit)
+    if not http:
+        return "allow" if policy.connection(caller, "127.0.0.1").allowed else "deny"
+    path, fields = normalize_path(target.encode()), tuple((name.encode(), value) for name, value in headers)
+    head = RequestHead(method.encode(), path, None, host.encode(), fields)
+    identified = Callers(listener.tokens, claims_in(listener.intentions)).identify(head, time.time())
+    if identified.refusal is not None:
+        return identified.refusal.status
+    head = identified.judged(head)
+    head.origin = Origin("127.0.0.1", "127.0.0.1")
+    verdict = policy.verdict(caller, head)
+    return "audit" if verdict.audit_denied else "allow" if verdict.allowed else 403
+
+
+def of_envoy(envoy, number, listener, caller, *request):
+    if listener.protocol == "tcp":
+        return "allow" if envoy.connects(number, caller) else "deny"
+    response = envoy.request(number, caller, *request)
+    if response.status != 200:
+        return response.status
+    return "audit" if response.getheader("x-audit") == "denied" else "allow"
+
+
+def compare(directory, calls):
+    """Assert the same outcome of each (listener, caller, request ...), and return how often each occurred."""
+    numbers = {listener: number for number, listener in enumerate(dict.fromkeys(call[0] for call in calls))}
+    with envoy_policies(directory, list(numbers)) as envoy:
+        outcomes = Counter()
+        for call in calls:
+            wanted = of_worker(*call)
+            assert of_envoy(envoy, numbers[call[0]], *call) == wanted, call
+            outcomes[wanted] += 1
+    return outcomes
+
+
+def random_listener(rng):
+    policies = []
+    for number in range(rng.randint(1, 2)):
+        spec, dry_run = random_policy(rng), rng.random() < 0.2
+        policy, _ = stored_policy(
+            Document("AuthorizationPolicy", f"p{number}", POLICY_NAMESPACE, spec=spec, dry_run=dry_run)
+        )
+        policies.append(at_port(policy, int(PORTS[0])))
+    named = rng.sample((*SERVICES, f"peer:{PEER}/web"), rng.randint(0, 2))
+    intentions = [SourceRule(one, rng.choice(("allow", "deny")), audit=rng.random() < 0.3) for one in named]
+    default_allow = rng.random() < 0.9
+    rules = with_policies(intentions, policies, default_allow=default_allow)
+    rules = with_peers(rules, (PEER,) if rng.random() < 0.8 else (), default_allow=default_allow)
+    protocol = rng.choice(("http", "http", "tcp"))
+    return inbound(rules, protocol=protocol, default_allow=default_allow, audit=rng.random() < 0.05, tokens=ISSUERS)
+
+
+def random_request(rng, listener):
+    call = random_call(rng, http=True, port=PORTS[0])
+    caller = ServiceRef(call.caller, call.namespace, service_account=call.account) if call.caller else ServiceRef("")
+    if call.caller and rng.random() < 0.3:
+        unverified = [ServiceRef(name, UNVERIFIED) for name in (call.caller, f"{call.caller}_prod")]
+        caller = rng.choice((peer_caller(PEER, call.caller), *unverified))
+    headers = list(call.headers.items())
+    if call.claims:
+        issuer, subject = call.claims[()][0].split("/")
+        lists = {name: list(call.claims[name,]) for name in ("aud", "groups")}
+        headers.append(bearer(iss=issuer, sub=subject, scope=call.claims["scope",][0], **lists))
+    return listener, caller, call.method, call.path, headers, call.host
+
+
+def test_authorization_policies_decide_alike(tmp_path):
+    rng = random.Random(SEED)
+    listeners = [random_listener(rng) for _ in range(SETS)]
+    outcomes = compare(tmp_path, [random_request(rng, one) for one in listeners for _ in range(10)])
+    assert set(outcomes) == {"allow", "audit", "deny", 403}
+
+
+def denying(attribute, *values):
+    rule = PolicyRule((), (Permission("deny", values=(ValueList(attribute, values),)),))
+    return inbound(
+        [SourceRule("*", "deny", policies=(PolicyRules("p", "deny", (rule,)),))], default_allow=True, tokens=ISSUERS
+    )
+
+
+def test_every_spelling_of_a_path_a_host_an_address_and_a_claim_is_denied(tmp_path):
+    paths, hosts = denying(PATH, "/a%2Fb", "/é*", "/a|b", "/~x"), denying(HOST, "admin.example", "db:80")
+    claims = denying(claim_name("", "level"), "7", "true")
+    calls = [(paths, WEB, "GET", one) for one in ("/a%2fb", "/a%2Fb", "/%c3%a9/x", "/a|b", "/%7ex", "/x/%2E%2e/~x")]
+    calls += [(hosts, WEB, "GET", "/", (), one) for one in ("Admin.Example.", "admin.example.:81", "DB.:80")]
+    calls += [(claims, WEB, "GET", "/", [bearer(iss="issuer", level=one)]) for one in (7, "7", True, [1, 7])]
+    calls += [(denying(SOURCE_IP, one), WEB) for one in ("127.0.0.0/8", "::ffff:127.0.0.1")]
+    assert compare(tmp_path, calls) == {403: len(calls)}
+
+
+def test_jwts_are_verified_alike(tmp_path):
+    wanted = {"Providers": [{"Name": "okta"}]}
+    intention = Intention("web", "api", None, ({"Action": "allow", "HTTP": {"PathPrefix": "/"}, "JWT": wanted},))
+    provider = TokenRule("okta", ISSUER, ("api",), jwks(), refuses=False)
+    listeners = [
+        inbound(source_rules([intention]), tokens=tokens)
+        for tokens in (
+            (provider,),
+            (provider, TokenRule("", ISSUER, keys=jwks())),
+            (TokenRule("okta", ISSUER, refuses=False),),
+        )
+    ]
+    listeners += [
+        inbound((), default_allow=True, tokens=(TokenRule(issuer=ISSUER, keys=keys),)) for keys in (jwks(), "")
+    ]
+    name, valid = bearer()
+    sent = ([], [(name, valid)], [bearer(exp=1000, nbf=1)], [bearer(iss="unknown")], [bearer(aud="db")])
+    sent += ([(name, valid[:-8] + b"AAAAAAAA")], [(name, valid.replace(b"Bearer", b"bearer"))])
+    outcomes = compare(tmp_path, [(listener, WEB, "GET", "/", headers) for listener in listeners for headers in sent])
+    assert set(outcomes) == {"allow", 401, 403}
+
+
+def test_only_the_jwt_filter_sets_the_headers_with_claims(tmp_path):
+    rule = TokenRule(issuer=ISSUER, keys=jwks(), claim_headers=(("x-user", ("sub",)),))
+    own = [("x-user", b"root"), ("x_user", b"root")]
+    with envoy_policies(tmp_path, [inbound((), default_allow=True, tokens=(rule,))]) as envoy:
+        for headers, user in ((own, None), ([*own, bearer()], "ann")):
+            response = envoy.request(0, WEB, headers=headers)
+            seen = [response.getheader(f"x-saw-{name}") for name in ("x-user", "x_user", "authorization")]
+            assert (response.status, seen) == (200, [user, None, None])

@@ -47,7 +47,7 @@ class Authority:
     def spiffe_id(self, service):
         return str(service_spiffe_id(self.trust_domain, "dc1", service))
 
-    def leaf(self, service, *, not_before_s=None, not_after_s=None, namespace=""):
+    def leaf(self, service, *, not_before_s=None, not_after_s=None, namespace="", service_account=""):
         """(certificate chain PEM, key PEM)."""
         key = ec.generate_private_key(ec.SECP256R1())
         now = time.time()
@@ -60,6 +60,7 @@ class Authority:
             not_before_s=now - 60 if not_before_s is None else not_before_s,
             not_after_s=now + 3000 if not_after_s is None else not_after_s,
             namespace=namespace,
+            service_account=service_account,
         )
         pem = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

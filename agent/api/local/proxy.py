@@ -60,6 +60,8 @@ class Views(Protocol):
 
     async def describe(self, service: str) -> tuple[Description, ...]: ...
 
+    async def serves(self, service: str) -> bool: ...
+
     async def tap(self, key: str, wanted: TapFilter) -> tuple[tuple[TapRecord, ...], int]: ...
 
     async def end_tap(self, key: str) -> None: ...
@@ -156,8 +158,7 @@ class AgentProxyApi:
         wanted = tap_filter(request)
         count_max = request.params.unsigned("max") or 0
         key = self._runtime.new_uuid()
-        workers = await self._views.describe(wanted.service) if wanted.service else ()
-        if wanted.service and not any(one.service == wanted.service for worker in workers for one in worker.listeners):
+        if wanted.service and not await self._views.serves(wanted.service):
             return _not_served(wanted.service)  # otherwise a misspelled name would wait forever
         await self._views.tap(key, wanted)  # start now, so that errors come before the response headers
 

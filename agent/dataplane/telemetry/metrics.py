@@ -9,6 +9,8 @@ import itertools
 from collections.abc import Iterator, Set
 from typing import Final
 
+from mesh.signals.counts import Counts, trimmed
+
 # Upper bounds in milliseconds: Envoy's default histogram buckets.
 LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = (
     0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0, 30000.0, 60000.0, 300000.0,
@@ -308,3 +310,18 @@ class TargetMetrics:
             of_endpoint = {**labels, "envoy_endpoint_address": host}
             yield "envoy_cluster_endpoint_rq_total", of_endpoint, endpoint.requests
             yield "envoy_cluster_endpoint_rq_error", of_endpoint, endpoint.errors
+
+
+def counts_of(metrics: TargetMetrics, *, is_http: bool) -> Counts:
+    """Return the requests or the connections of a target, as the service graph counts them."""
+    if not is_http:
+        return Counts(metrics.relays, metrics.relays_failed, overflowed=metrics.overflowed)
+    unsent = metrics.unserved + metrics.not_http
+    return Counts(
+        requests=sum(metrics.classes) + unsent,
+        failed=metrics.classes[0] + metrics.classes[5] + unsent + metrics.calls_failed,
+        refused=metrics.classes[4] + metrics.calls_refused,
+        latencies=trimmed(metrics.latency.counts),
+        overflowed=metrics.overflowed,
+        not_http=metrics.not_http,
+    )

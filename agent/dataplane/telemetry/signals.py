@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from agent.dataplane.downstream.builder import Acceptor
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
-from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
+from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, counts_of
 from mesh.signals.counts import Counts, trimmed
 from mesh.signals.memory import Counted
 
@@ -25,7 +25,7 @@ def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
                 ends = (authorizer.caller, authorizer.service) if authorizer.caller else (source, service)
                 yield Counted(target.metrics.number, *ends, protocol, Counts(denied=denied))
         for source, metrics in tuple(acceptor.stats.remote_callers.items()):
-            yield Counted(metrics.number, source, service, protocol, _counts(metrics, is_http=is_http))
+            yield Counted(metrics.number, source, service, protocol, counts_of(metrics, is_http=is_http))
         for routed in tuple(acceptor.router.targets.values()):
             if destination := routed.config.imported or routed.config.service:
                 yield from _asked(service, destination, routed.metrics, is_http=is_http)
@@ -46,25 +46,11 @@ def _received(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[C
 
 def _asked(source: str, destination: str, metrics: TargetMetrics, *, is_http: bool) -> Iterator[Counted]:
     """Yield the calls that each remote service got, and the rest as those of the target's own service."""
-    protocol, rest = "http" if is_http else "tcp", _counts(metrics, is_http=is_http)
+    protocol, rest = "http" if is_http else "tcp", counts_of(metrics, is_http=is_http)
     if not rest.requests:
         return
     for label, part in tuple(metrics.imported.items()):
-        counts = _counts(part, is_http=is_http)
+        counts = counts_of(part, is_http=is_http)
         rest = rest.since(counts)
         yield Counted(part.number, source, label, protocol, counts)
     yield Counted(metrics.number, source, destination, protocol, rest)
-
-
-def _counts(metrics: TargetMetrics, *, is_http: bool) -> Counts:
-    if not is_http:
-        return Counts(metrics.relays, metrics.relays_failed, overflowed=metrics.overflowed)
-    unsent = metrics.unserved + metrics.not_http
-    return Counts(
-        requests=sum(metrics.classes) + unsent,
-        failed=metrics.classes[0] + metrics.classes[5] + unsent + metrics.calls_failed,
-        refused=metrics.classes[4] + metrics.calls_refused,
-        latencies=trimmed(metrics.latency.counts),
-        overflowed=metrics.overflowed,
-        not_http=metrics.not_http,
-    )

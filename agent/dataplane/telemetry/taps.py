@@ -11,7 +11,7 @@ from typing import Protocol
 
 from mesh.errors import LimitExceeded
 from mesh.proxy.access_log.record import LoggedExchange
-from mesh.proxy.tap import Direction, TapFilter, TapRecord, compile_filter, record_of
+from mesh.proxy.tap import Direction, TapFilter, TapRecord, compile_filter, record_matches, record_of
 
 TAPS_MAX = 8  # per worker, because each adds work to every request in its scope
 QUEUED_MAX = 4096  # records per tap; further ones are dropped and counted
@@ -71,6 +71,22 @@ class Taps:
         tap.expires_at = self._clock() + LEASE_S
         queue = tap.queue
         return tuple([queue.popleft() for _ in range(min(len(queue), TAKEN_MAX))]), tap.dropped
+
+    @property
+    def is_watched(self) -> bool:
+        """True if there is a tap."""
+        return bool(self._taps)
+
+    def offer(self, record: Callable[[bool], TapRecord]) -> None:
+        """Pass on a request that no listener here served. `record` takes a tap's `headers` and returns its record."""
+        for tap in self._taps.values():
+            one = record(tap.wanted.headers)
+            if not tap.fits(one.service, one.direction) or not record_matches(tap.wanted, one):
+                continue
+            if len(tap.queue) >= QUEUED_MAX:
+                tap.dropped += 1
+            else:
+                tap.queue.append(one)
 
     def end(self, key: str) -> None:
         """Stop a tap, if it exists."""

@@ -91,7 +91,9 @@ class RequestConditions:
             if match.kind not in ("present", "exact") or match.ignore_case:
                 found: Condition = self._unsupported(f"this test of {claim_in_words(named.name)}", broad=broad)
             else:
-                found = claim_condition(*claim, "exact" if match.kind == "exact" else "prefix", match.value, broad=broad)
+                found = claim_condition(
+                    *claim, "exact" if match.kind == "exact" else "prefix", match.value, broad=broad
+                )
             return negated_if(found, negated=match.invert)
         name = _AUTHORITY if named.name in _HOST_HEADERS else named.name
         if name in self._removed:

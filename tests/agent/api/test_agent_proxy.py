@@ -68,6 +68,9 @@ class Views:
             raise self.workers
         return self.workers if service in ("", "web") else (Description(1, 5),)
 
+    async def serves(self, service):
+        return any(one.listeners for one in await self.describe(service))
+
     async def tap(self, key, wanted):
         self.filters.append(wanted)
         batch = self.batches.pop(0) if self.batches else ((), 0)

@@ -1,0 +1,114 @@
+"""Access logs and tracing. Besides its configured log, each listener reports its traffic to the agent over gRPC."""
+
+import re
+from collections.abc import Iterable
+from typing import Final, Literal
+
+import msgspec
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.proto import extension
+from mesh.envoy.resources import Json
+from mesh.proxy.access_log.formats import JSON_PRESETS, TEXT_PRESETS
+from mesh.proxy.sidecar_config import AccessLogConfig
+from mesh.proxyconfig.listener import ListenerConfig
+
+LOG_KEY_HEADER: Final = "x-mesh-log-key"
+# The callers of an `inbound` listener have mesh certificates, and those of an `anonymous` one have none.
+LogName = Literal["inbound", "anonymous", "outbound", "edge"]
+
+_AGENT_CLUSTER: Final = "local_agent"  # in the bootstrap
+_BATCH_BYTES: Final = 256 * 1024  # some 300 entries; Envoy also sends them once a second
+_STREAMS: Final = {"/dev/stdout": "Stdout", "/dev/stderr": "Stderr", "otlp": "Stdout"}
+_NEAREST_OPERATORS: Final = {"POLICY_DECISION": "RESPONSE_CODE_DETAILS", "SOURCE_SERVICE": "DOWNSTREAM_PEER_URI_SAN"}
+_MESH_OPERATOR: Final = re.compile(rf'(?<=[%"])({"|".join(_NEAREST_OPERATORS)})(?=[%:"\\])')
+
+
+def logging_fields(builder: Builder, config: ListenerConfig) -> Json:
+    """Return the fields of a connection manager or a TCP proxy that configure its access logs."""
+    stats, http, name = config.stats, config.protocol == "http", _log_name(config)
+    logs: list[Json] = []
+    fields: Json = {}
+    if stats.access_log is not None and stats.access_log.path:
+        logs.append(_configured_log(builder, stats.access_log))
+        if not http:
+            logs[0]["filter"] = {"log_type_filter": {"types": ["TcpConnectionEnd"]}}
+        elif stats.logged_statuses is not None:
+            logs[0]["filter"] = _status_filter(stats.logged_statuses)
+    if builder.options.log_key and config.router.sni_routing is None:  # the sidecars count a mesh gateway's calls
+        logs.append(_agent_log(builder.options.log_key, name, http=http))
+        if not http and name == "outbound":  # a connection may stay open for days
+            fields["access_log_options"] = {"flush_access_log_on_connected": True}
+    return {**fields, "access_log": logs} if logs else {}
+
+
+def _log_name(config: ListenerConfig) -> LogName:
+    if config.stats.direction == "inbound":
+        return "anonymous" if config.tls is None else "inbound"
+    return "outbound" if config.http.edge is None or config.protocol != "http" else "edge"
+
+
+def _agent_log(key: str, name: LogName, *, http: bool) -> Json:
+    common = {
+        "log_name": name,
+        "transport_api_version": "V3",
+        "buffer_size_bytes": _BATCH_BYTES,
+        "grpc_service": {
+            "envoy_grpc": {"cluster_name": _AGENT_CLUSTER},
+            "initial_metadata": [{"key": LOG_KEY_HEADER, "value": key}],
+        },
+    }
+    if not http:
+        kind = "access_loggers.grpc.v3.TcpGrpcAccessLogConfig"
+        return extension("envoy.access_loggers.tcp_grpc", kind, {"common_config": common})
+    fields = {
+        "common_config": common,
+        "additional_response_headers_to_log": ["grpc-status"],
+        "additional_response_trailers_to_log": ["grpc-status"],
+    }
+    return extension("envoy.access_loggers.http_grpc", "access_loggers.grpc.v3.HttpGrpcAccessLogConfig", fields)
+
+
+def _configured_log(builder: Builder, log: AccessLogConfig) -> Json:
+    def nearest(operator: re.Match[str]) -> str:
+        instead = _NEAREST_OPERATORS[operator[0]]
+        builder.approximate(f"the access log operator %{operator[0]}%", f"Envoy logs %{instead}%")
+        return instead
+
+    def translated(value: object) -> object:
+        if isinstance(value, dict):
+            return {key: translated(one) for key, one in value.items()}
+        if isinstance(value, list):
+            return [translated(one) for one in value]
+        return _MESH_OPERATOR.sub(nearest, value) if isinstance(value, str) else value
+
+    if log.json_format:
+        layout = {"json_format": translated(msgspec.json.decode(JSON_PRESETS.get(log.json_format, log.json_format)))}
+    else:
+        text = TEXT_PRESETS.get(log.text_format, log.text_format).removesuffix("\n") + "\n"
+        layout = {"text_format_source": {"inline_string": translated(text)}}
+    if log.path == "otlp":
+        builder.approximate("access logs over OTLP", "Envoy writes them to its standard output")
+    if stream := _STREAMS.get(log.path):
+        kind = f"access_loggers.stream.v3.{stream}AccessLog"
+        return extension(f"envoy.access_loggers.{stream.lower()}", kind, {"log_format": layout})
+    fields = {"path": log.path, "log_format": layout}
+    return extension("envoy.access_loggers.file", "access_loggers.file.v3.FileAccessLog", fields)
+
+
+def _status_filter(statuses: Iterable[int]) -> Json:
+    """Return a filter for exactly these statuses, with one pair of comparisons for each run of them."""
+
+    def compared(operator: str, status: int) -> Json:
+        value = {"default_value": status, "runtime_key": "mesh.unused"}  # Envoy requires a key
+        return {"status_code_filter": {"comparison": {"op": operator, "value": value}}}
+
+    wanted = set(statuses)
+    firsts, lasts = (sorted(one for one in wanted if one + step not in wanted) for step in (-1, 1))
+    runs = [
+        {"and_filter": {"filters": [compared("GE", first), compared("LE", last)]}}
+        for first, last in zip(firsts, lasts, strict=True)
+    ]
+    if len(runs) > 1:
+        return {"or_filter": {"filters": runs}}
+    return runs[0] if runs else compared("GE", 1000)
