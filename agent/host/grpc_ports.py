@@ -138,7 +138,10 @@ class GrpcPorts:
                 await trio.to_thread.run_sync(importlib.import_module, "agent.xds.server")  # takes 0.2 s
                 from agent.xds.server import XdsServer
 
-                self._serve = XdsServer(self._host.state, self._host.external, self._requests).serve
+                host = self._host
+                self._serve = XdsServer(
+                    host.state, host.external, self._requests, host.external_traffic, host.data_dir
+                ).serve
             return self._serve
 
 

@@ -118,7 +118,7 @@ class Host:
         self._config = config
         self._runtime = runtime
         self.node = node
-        data_dir = Path(config.data_dir) if config.data_dir else None
+        self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(
             config.node_name,

@@ -1,6 +1,5 @@
 """The traffic of external proxies, counted from their access logs and served like that of a worker."""
 
-import itertools
 from collections.abc import Callable, Iterator
 from typing import Final
 

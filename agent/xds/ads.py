@@ -13,6 +13,7 @@ from agent.xds.encoding import encode_response, printable, request_of
 from agent.xds.grpc import Call, GrpcError, Status
 from agent.xds.protos import Message, parse
 from agent.xds.proxy import Client, ServedProxy
+from agent.xds.records import ProxyRecords
 from mesh.acl.tenants import owner_of
 from mesh.errors import LimitExceeded, MeshError, NotFound
 from mesh.model.catalog import Service
@@ -29,13 +30,18 @@ _REQUEST: Final = "envoy.service.discovery.v3.DeltaDiscoveryRequest"
 class DiscoveryService:
     """The handler of `DeltaAggregatedResources`."""
 
-    def __init__(self, state: LocalState, external: ExternalProxies, access: Access) -> None:
+    def __init__(self, state: LocalState, external: ExternalProxies, access: Access, records: ProxyRecords) -> None:
+        self._records = records
         self._state = state
         self._external = external
         self._access = access
         self._proxies: dict[str, ServedProxy] = {}
         external.subscribe(self._changed)
         state.subscribe(self._registrations_changed)
+
+    def served(self, proxy_id: str) -> ServedProxy | None:
+        """Return a proxy if it has a stream."""
+        return self._proxies.get(proxy_id)
 
     def _changed(self, proxy_id: str) -> None:
         if proxy_id in self._proxies:
@@ -56,7 +62,7 @@ class DiscoveryService:
                 raise self._not_external(proxy_id)
             client = Client(_version(first.node))
             client.stream.receive_request(request_of(first), trio.current_time())
-            proxy = self._proxies.setdefault(proxy_id, ServedProxy(proxy_id, self._external))
+            proxy = self._proxies.setdefault(proxy_id, ServedProxy(proxy_id, self._external, self._records))
             if len(proxy.clients) >= STREAMS_MAX:
                 raise LimitExceeded(f"{STREAMS_MAX} Envoys are already connected for the proxy {proxy_id!r}")
             proxy.clients.append(client)

@@ -5,12 +5,15 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from agent.sidecars.external import ExternalProxies, ExternalProxy, ExternalStatus
 from agent.xds.encoding import NOUNS, Encoder, printable
+from agent.xds.records import ProxyRecords
 from mesh.envoy.options import options_for
 from mesh.envoy.render import render
 from mesh.envoy.resources import LISTENER, Resources
+from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
 from mesh.xds.messages import Snapshot
 from mesh.xds.stream import DeltaStream
 
@@ -31,7 +34,8 @@ class Client:
 class ServedProxy:
     """A proxy with at least one stream. Nothing is rendered for the others."""
 
-    def __init__(self, proxy_id: str, external: ExternalProxies) -> None:
+    def __init__(self, proxy_id: str, external: ExternalProxies, records: ProxyRecords) -> None:
+        self._records = records
         self.clients: list[Client] = []
         self._id = proxy_id
         self._external = external
@@ -42,11 +46,20 @@ class ServedProxy:
         self._snapshot: Snapshot = {}
         self._logged: set[str] = set()
 
+    @property
+    def rendered(self) -> tuple[SidecarConfig, dict[str, TargetConfig]] | None:
+        """The latest configuration that was rendered, and the targets of its clusters."""
+        return (
+            None if self._source is None or self._resources is None else (self._source.sidecar, self._resources.targets)
+        )
+
     async def snapshot(self, source: ExternalProxy) -> Snapshot:
         """Return the resources for a configuration."""
         async with self._rendering:
             if source is not self._source:
-                resources = render(source.sidecar, options_for(source.proxy, source.settings), self._resources)
+                record, options = self._records.update(source.sidecar), options_for(source.proxy, source.settings)
+                options = replace(options, log_key=record.log_key, revocations=record.revocations)
+                resources = render(source.sidecar, options, self._resources)
                 self._snapshot = await self._encoder.encode(resources)
                 self._source, self._resources = source, resources
             return self._snapshot

@@ -2,6 +2,7 @@
 
 import logging
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -10,9 +11,12 @@ from agent.logs.repeats import RepeatedLog
 from agent.services.local_state import LocalState
 from agent.sidecars.external import ExternalProxies
 from agent.state.open_requests import OpenRequests
+from agent.workers.external_traffic import ExternalTraffic
+from agent.xds import access_logs
 from agent.xds.access import Access
 from agent.xds.ads import DiscoveryService
 from agent.xds.grpc import Call, Connection, GrpcError, Handler, Status
+from agent.xds.records import ProxyRecords
 
 _LOG = logging.getLogger("mesh.xds")
 
@@ -22,13 +26,36 @@ _ADS: Final = b"/envoy.service.discovery.v3.AggregatedDiscoveryService/"
 class XdsServer:
     """The server behind both gRPC ports."""
 
-    def __init__(self, state: LocalState, external: ExternalProxies, requests: OpenRequests) -> None:
-        access = Access(state, requests)
+    def __init__(
+        self,
+        state: LocalState,
+        external: ExternalProxies,
+        requests: OpenRequests,
+        traffic: ExternalTraffic,
+        data_dir: Path | None,
+    ) -> None:
+        self._external = external
+        self._traffic = traffic
+        self._records = ProxyRecords(data_dir and data_dir / "xds")
+        for proxy_id in {*self._records.ids, *external.ids}:
+            self._changed(proxy_id)
+        external.subscribe(self._changed)
+        discovery = DiscoveryService(state, external, Access(state, requests), self._records)
         self._log = RepeatedLog(_LOG)
         self._methods: dict[bytes, Handler] = {
-            _ADS + b"DeltaAggregatedResources": DiscoveryService(state, external, access).stream,
+            _ADS + b"DeltaAggregatedResources": discovery.stream,
             _ADS + b"StreamAggregatedResources": _state_of_the_world,
+            access_logs.PATH: access_logs.AccessLogService(self._records, discovery.served, traffic).stream,
         }
+
+    def _changed(self, proxy_id: str) -> None:
+        """Start the counters of a new proxy, so that it can be tapped, and forget one that is no longer external."""
+        proxy = self._external.get(proxy_id)
+        if proxy is not None:
+            self._traffic.of(proxy_id, proxy.sidecar.service)
+        elif not self._external.owners.is_external(proxy_id):
+            self._records.remove(proxy_id)
+            self._traffic.proxies.pop(proxy_id, None)
 
     async def serve(self, transport: trio.abc.Stream, client: str) -> None:
         """Serve a connection from the IP address `client`. The caller closes it."""

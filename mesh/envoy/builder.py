@@ -2,7 +2,7 @@
 
 from mesh.envoy.options import Options
 from mesh.envoy.resources import Approximation, Json, Resources
-from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
 
 
 class Builder:
@@ -20,6 +20,7 @@ class Builder:
         self.extensions: dict[str, Json] = {}
         self.endpoint_inputs: dict[str, object] = {}
         self.cluster_inputs: dict[str, object] = {}
+        self.targets: dict[str, TargetConfig] = {}
         self._approximations: set[Approximation] = set()
 
     def approximate(self, feature: str, instead: str) -> None:
@@ -38,6 +39,7 @@ class Builder:
             _shared(self.extensions, former.extensions),
             tuple(sorted(self._approximations)),
             self.endpoint_inputs,
+            self.targets,
         )
 
 

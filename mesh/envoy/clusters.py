@@ -133,7 +133,7 @@ def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerCo
     if use.is_http:
         options = typed(_HTTP_OPTIONS, _http_options(target, config, use))
         cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{_HTTP_OPTIONS}": options}
-    builder.clusters[name] = cluster
+    builder.clusters[name], builder.targets[name] = cluster, target
     return name
 
 

@@ -18,6 +18,8 @@ from mesh.envoy.route_policies import (
     http_rate_limit,
 )
 from mesh.envoy.routes import add_routes
+from mesh.envoy.telemetry import logging_fields
+from mesh.envoy.tracing import tracing_fields
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.proxyconfig.listener import ListenerConfig
@@ -68,6 +70,8 @@ def connection_manager(
         "normalize_path": True,
         "merge_slashes": http.path_policy.merge_slashes,
         "path_with_escaped_slashes_action": _ESCAPED_SLASHES[http.path_policy.escaped_slashes],
+        **logging_fields(builder, config),
+        **tracing_fields(builder, config),
         **(_TRUSTS_APPLICATION if http.honors_envoy_headers else {}),
     }
     if config.router.to_application:  # see `mesh.proxy.app_unreachable`

@@ -5,6 +5,8 @@ from typing import Any, Final
 
 import msgspec
 
+from mesh.proxy.sidecar_config import TargetConfig
+
 Json = dict[str, Any]
 
 TYPE_PREFIX: Final = "type.googleapis.com/"
@@ -40,6 +42,7 @@ class Resources(msgspec.Struct, frozen=True):
     extensions: dict[str, Json] = {}
     approximations: tuple[Approximation, ...] = ()
     endpoint_inputs: dict[str, object] = {}  # the values that `endpoints` were rendered from, for the next render
+    targets: dict[str, TargetConfig] = {}  # by the name of their cluster, which Envoy's access logs report
 
     @property
     def by_type(self) -> Mapping[str, Mapping[str, Json]]:

@@ -6,6 +6,7 @@ from mesh.envoy.listeners import stat_prefix
 from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import token_bucket
+from mesh.envoy.telemetry import logging_fields
 from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.route import WeightedTarget
@@ -38,6 +39,7 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
         **({"cluster": clusters[0]["name"]} if len(clusters) == 1 else {"weighted_clusters": {"clusters": clusters}}),
         "idle_timeout": duration(idle_s or 0),
         "max_connect_attempts": 1 if router.to_application or config.transparent else CONNECT_ATTEMPTS_MAX,
+        **logging_fields(builder, config),
         **present(
             max_downstream_connection_duration=age_max_s and duration(age_max_s),
             hash_policy=is_sticky and [{"source_ip": {}}],

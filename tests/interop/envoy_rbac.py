@@ -1,4 +1,4 @@
-"""A real Envoy that authorizes callers with the filters of `mesh.envoy.authorization`, on a listener for each rule set."""
+"""A real Envoy that authorizes callers with Mesh's filters, on a listener for each rule set."""
 
 import contextlib
 import socket

@@ -23,9 +23,9 @@ from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization import at_port, stored_policy, with_policies
+from tests.interop.envoy_rbac import PEER, envoy_policies, inbound, with_intentions
 from tests.mesh.resources.istio_rules import POLICY_NAMESPACE, PORTS, SERVICES, random_call, random_policy
 from tests.support.issuers import ISSUER, jwks, token
-from tests.interop.envoy_rbac import PEER, envoy_policies, inbound, with_intentions
 from tests.support.needs import needs
 from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
 

@@ -48,7 +48,7 @@ def _header(name: str, **match: object) -> Condition:
 class RequestConditions:
     """The conditions on the requests of one listener.
 
-    `removed_headers` are gone when RBAC runs. With `is_edge`, the remote address is the one that trusted proxies report.
+    `removed_headers` are gone when RBAC runs. With `is_edge`, trusted proxies report the remote address.
     """
 
     def __init__(self, approximations: set[Approximation], removed_headers: Iterable[str], *, is_edge: bool) -> None:

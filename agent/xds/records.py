@@ -1,0 +1,98 @@
+"""The values in a proxy's listeners that its configuration does not determine.
+
+They are stored on disk, because Envoy would drain its connections if they changed when the agent restarts.
+"""
+
+import hashlib
+import logging
+import secrets
+from pathlib import Path
+
+import msgspec
+
+from agent.system.files import replace_file
+from mesh.authz.withdrawal import Access, withdraws
+from mesh.proxy.sidecar_config import SidecarConfig
+
+_LOG = logging.getLogger("mesh.xds")
+
+
+class ProxyRecord(msgspec.Struct, frozen=True):
+    """The fields of `Options` with the same names, and the rules that Envoy last received for each port."""
+
+    proxy_id: str
+    log_key: str
+    revocations: dict[str, int] = {}
+    access: dict[str, Access] = {}
+
+
+class ProxyRecords:
+    """The record of each proxy that an Envoy has connected for. Without a `folder`, they are only in memory."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder
+        self._records: dict[str, ProxyRecord] = {}
+        self._by_key: dict[bytes, str] = {}
+        for path in () if folder is None else folder.glob("*.json"):
+            try:
+                self._keep(msgspec.json.decode(path.read_bytes(), type=ProxyRecord))
+            except (OSError, msgspec.DecodeError) as error:
+                _LOG.warning("cannot read %s, so its Envoy will drain its open connections: %s", path, error)
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        """The IDs of the proxies that have a record."""
+        return tuple(self._records)
+
+    def proxy_with_key(self, log_key: str) -> str | None:
+        """Return the ID of the proxy that has this key, if there is one."""
+        return self._by_key.get(_digest(log_key))
+
+    def update(self, sidecar: SidecarConfig) -> ProxyRecord:
+        """Return the record for a proxy's next configuration, counting each port from which it withdraws access."""
+        former = self._records.get(sidecar.proxy_id)
+        ports = () if sidecar.inbound is None else sidecar.inbound.ports
+        access = {port.port_name: Access(port.intentions, port.default_allow, port.audit) for port in ports}
+        if former is None:
+            record = ProxyRecord(sidecar.proxy_id, secrets.token_hex(16), {}, access)
+        elif former.access == access:
+            return former
+        else:
+            revocations = {
+                name: former.revocations.get(name, 0) + withdraws(former.access[name], now)
+                for name, now in access.items()
+                if name in former.access
+            }
+            record = ProxyRecord(former.proxy_id, former.log_key, revocations, access)
+        self._keep(record)
+        self._store(record.proxy_id, msgspec.json.encode(record))
+        return record
+
+    def remove(self, proxy_id: str) -> None:
+        """Delete a proxy's record, if it has one."""
+        record = self._records.pop(proxy_id, None)
+        if record is not None:
+            del self._by_key[_digest(record.log_key)]
+            self._store(proxy_id, None)
+
+    def _keep(self, record: ProxyRecord) -> None:
+        self._records[record.proxy_id] = record
+        self._by_key[_digest(record.log_key)] = record.proxy_id
+
+    def _store(self, proxy_id: str, data: bytes | None) -> None:
+        if self._folder is None:
+            return
+        path = self._folder / f"{_digest(proxy_id).hex()}.json"
+        try:
+            if data is None:
+                path.unlink(missing_ok=True)
+            else:
+                self._folder.mkdir(mode=0o700, exist_ok=True)
+                replace_file(path, data, durable=False)  # no connection survives a power failure
+        except OSError as error:
+            _LOG.warning("cannot update %s; Envoy may drain its connections when the agent restarts: %s", path, error)
+
+
+def _digest(text: str) -> bytes:
+    """Return a hash. Looking up a key by its hash takes a time that reveals nothing about the stored keys."""
+    return hashlib.sha256(text.encode()).digest()
