@@ -4,13 +4,24 @@ As in `PortSelector`, a connection's original destination chooses the port, and 
 choice grants nothing, because every chain of a port has that port's rules.
 """
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.envoy.authorization.filters import authorization_filters
+from mesh.envoy.authorization.filters import authorization_filters, caller_roots
 from mesh.envoy.builder import Builder
+from mesh.envoy.chain_matcher import (
+    APPLICATION_PROTOCOL,
+    PORT,
+    SERVER_NAME,
+    TRANSPORT,
+    chain,
+    first,
+    has,
+    has_server_name,
+    lookup,
+)
 from mesh.envoy.http import connection_manager
 from mesh.envoy.listeners import PUBLIC_LISTENER, TLS_INSPECTOR, add_listener, connection_limit
 from mesh.envoy.proto import duration, extension, present
@@ -40,35 +51,29 @@ _OTHER_SPELLINGS: Final = [f"x{a}forwarded{b}client{c}cert" for a in "-_" for b 
 
 def add_inbound(builder: Builder, listener: InboundListener) -> None:
     """Add the public listener, with the clusters, routes and rules of all ports."""
-    ports = listener.ports
-    by_destination = len(ports) > 1 or _passes_tls(listener)
-    chains = list(_chains(builder, listener, ports, {}))
-    if by_destination:
-        for number, port in {one.local_port: one for one in reversed(ports)}.items():
-            if number != listener.bind_port:
-                chains += _chains(builder, port, (port,), {"destination_port": number})
-    filters = [_ORIGINAL_DESTINATION] if by_destination else []
-    if any(one.port_name or one.mtls == "permissive" for one in ports):
-        filters.append(TLS_INSPECTOR)
+    ports, chains = listener.ports, _Chains(builder)
+    outcome = chains.choice(listener, ports, is_redirected=False)
+    filters = [TLS_INSPECTOR] if any(one.port_name or one.mtls == "permissive" for one in ports) else []
+    if len(ports) > 1 or _passes_tls(listener):
+        redirected = {
+            str(one.local_port): chains.choice(one, (one,), is_redirected=True)
+            for one in reversed(ports)
+            if one.local_port != listener.bind_port
+        }
+        outcome = lookup(PORT, redirected, outcome)
+        filters.insert(0, _ORIGINAL_DESTINATION)
     may_speak_first = any(map(_passes_tls, ports))
-    add_listener(
-        builder,
-        PUBLIC_LISTENER,
-        listener.bind_address,
-        listener.bind_port,
-        chains,
-        "inbound",
-        **present(
-            listener_filters=filters,
-            listener_filters_timeout=may_speak_first and duration(_SERVER_FIRST_S),
-            continue_on_listener_filters_timeout=may_speak_first,
-        ),
+    fields = present(
+        filter_chain_matcher=outcome.get("matcher"),
+        listener_filters=filters,
+        listener_filters_timeout=may_speak_first and duration(_SERVER_FIRST_S),
+        continue_on_listener_filters_timeout=may_speak_first,
     )
-    if may_speak_first:
-        builder.approximate("mTLS without SNI on a permissive TCP port", "Envoy passes it to the application")
-    if len(chains) > len(ports) and any(one.rate_limit for one in ports if one.protocol == "http"):
+    address, rendered = listener.bind_address, list(chains.by_name.values())
+    add_listener(builder, PUBLIC_LISTENER, address, listener.bind_port, rendered, "inbound", **fields)
+    if any(one.rate_limit and one.protocol == "http" and (one.port_name or one.mtls != "strict") for one in ports):
         feature = "an instance's rate limit with permissive mTLS or named ports"
-        builder.approximate(feature, "each of Envoy's filter chains has the whole limit")
+        builder.approximate(feature, "each of the port's filter chains has the whole limit")
 
 
 def _passes_tls(port: InboundListener) -> bool:
@@ -76,27 +81,45 @@ def _passes_tls(port: InboundListener) -> bool:
     return port.mtls == "permissive" and port.protocol == "tcp"
 
 
-def _chains(
-    builder: Builder, default: InboundListener, ports: tuple[InboundListener, ...], match: Json
-) -> Iterator[Json]:
-    """Yield the chains for the connections that meet `match`. Those that name none of `ports` reach `default`."""
-    secure = dict(match)
-    if default.mtls == "permissive":
-        yield _chain(builder, default, match, None)
-        secure["transport_protocol"] = "tls"
-    if _passes_tls(default):  # see `is_mesh_tls`
-        sidecar = builder.sidecar
-        direct = () if match else (sidecar.service.lower(), "*.consul")
-        secure["server_names"] = [f"*.internal.{sidecar.trust_domain}", *direct]
-    yield _chain(builder, default, secure, alpn_protocols("", http2=default.protocol == "http"))
-    for port in ports:
-        for protocol in alpn_protocols(port.port_name, http2=port.protocol == "http") if port.port_name else ():
-            yield _chain(builder, port, {**secure, "application_protocols": [protocol]}, (protocol,))
+class _Chains:
+    """The filter chains of the listener. Each is rendered when an outcome of the matcher first names it."""
+
+    def __init__(self, builder: Builder) -> None:
+        self.by_name: dict[str, Json] = {}
+        self._builder = builder
+
+    def choice(self, default: InboundListener, ports: Sequence[InboundListener], *, is_redirected: bool) -> Json:
+        """Return the outcome that picks the chain of a connection. One that names none of `ports` reaches `default`."""
+        secure = self._named(default, alpn_protocols("", http2=default.protocol == "http"))
+        cases = [
+            ([has(APPLICATION_PROTOCOL, contains=f"'{protocol}'")], self._named(port, (protocol,)))
+            for port in ports
+            if port.port_name
+            for protocol in alpn_protocols(port.port_name, http2=port.protocol == "http")
+        ]
+        if default.mtls == "strict":
+            return first(cases, secure)
+        plain, sidecar = self._named(default, None), self._builder.sidecar
+        if _passes_tls(default):  # as in `is_mesh_tls`
+            cases.append(([has_server_name(f"*.internal.{sidecar.trust_domain}")], secure))
+            if is_redirected:
+                return first(cases, plain)
+            cases += [([has_server_name(name)], secure) for name in (sidecar.service, "*.consul")]
+            cases.append(([has(SERVER_NAME, safe_regex={"google_re2": {}, "regex": ".+"})], plain))
+        return first([*cases, ([has(TRANSPORT, exact="tls")], secure)], plain)
+
+    def _named(self, port: InboundListener, alpn: tuple[str, ...] | None) -> Json:
+        name = PUBLIC_LISTENER if port.is_default_port else f"{PUBLIC_LISTENER}~{port_label(port.port_name)}"
+        # Envoy drains a chain whose name changes, which is the only way to end calls that it has already authorized.
+        revocations = self._builder.options.revocations.get(port.port_name, 0)
+        full_name = f"{name}/{'plaintext' if alpn is None else ','.join(('mtls', *alpn))}/{revocations}"
+        if full_name not in self.by_name:
+            self.by_name[full_name] = {"name": full_name, **_chain(self._builder, name, port, alpn)}
+        return chain(full_name)
 
 
-def _chain(builder: Builder, port: InboundListener, match: Json, alpn: tuple[str, ...] | None) -> Json:
+def _chain(builder: Builder, name: str, port: InboundListener, alpn: tuple[str, ...] | None) -> Json:
     """Return a chain for mTLS with these ALPN protocols or, for None, a chain for connections without an identity."""
-    name = PUBLIC_LISTENER if port.is_default_port else f"{PUBLIC_LISTENER}~{port_label(port.port_name)}"
     config = listener_config(builder.sidecar, port)
     authorization = authorization_filters(builder, name, config)
     if alpn is None:
@@ -108,12 +131,10 @@ def _chain(builder: Builder, port: InboundListener, match: Json, alpn: tuple[str
         filters = [connection_manager(builder, name, config, filters=authorization, settings=settings)]
     else:
         filters = [*authorization, *tcp_filters(builder, config)]
-    selectors = (match.get("destination_port", "public"), "plaintext" if alpn is None else ",".join(alpn) or "mtls")
     return present(
-        # Envoy drains a chain whose name changes, which is the only way to end calls that it has already authorized.
-        name="/".join(map(str, (name, *selectors, builder.options.revocations.get(port.port_name, 0)))),
-        filter_chain_match=match,
-        transport_socket=None if alpn is None else mesh_downstream(builder, alpn),
+        transport_socket=None
+        if alpn is None
+        else mesh_downstream(builder, alpn, roots=caller_roots(builder, name, config)),
         filters=[connection_limit(config), *filters],
     )
 

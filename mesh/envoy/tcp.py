@@ -1,5 +1,6 @@
 """The TCP proxy of a listener or a gateway's filter chain."""
 
+from mesh.envoy.authorization.server_first import connection_fields
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import add_closed_cluster, add_cluster
 from mesh.envoy.listeners import stat_prefix
@@ -39,6 +40,7 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
         **({"cluster": clusters[0]["name"]} if len(clusters) == 1 else {"weighted_clusters": {"clusters": clusters}}),
         "idle_timeout": duration(idle_s or 0),
         "max_connect_attempts": 1 if router.to_application or config.transparent else CONNECT_ATTEMPTS_MAX,
+        **connection_fields(builder, config),
         **logging_fields(builder, config),
         **present(
             max_downstream_connection_duration=age_max_s and duration(age_max_s),

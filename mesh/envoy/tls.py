@@ -39,11 +39,14 @@ def add_validation(builder: Builder, name: str, context: Json) -> str:
     return name
 
 
-def mesh_downstream(builder: Builder, alpn: Sequence[str] = (), leaf: str = LEAF) -> Json:
-    """Return the transport socket that accepts the mesh's callers. `leaf` is the secret that it presents."""
+def mesh_downstream(builder: Builder, alpn: Sequence[str] = (), leaf: str = LEAF, roots: str = "") -> Json:
+    """Return the transport socket that accepts the mesh's callers.
+
+    `leaf` is the secret that it presents. `roots` is a secret from `add_restricted_roots`.
+    """
     common = {
         **_common(_own_leaf(builder) if leaf == LEAF else leaf, alpn),
-        "validation_context_sds_secret_config": sds(_caller_roots(builder)),
+        "validation_context_sds_secret_config": sds(roots or _caller_roots(builder)),
     }
     fields = {
         "common_tls_context": common,
@@ -53,6 +56,13 @@ def mesh_downstream(builder: Builder, alpn: Sequence[str] = (), leaf: str = LEAF
         "disable_stateful_session_resumption": True,
     }
     return extension(_SOCKET, f"{_TLS}.DownstreamTlsContext", fields)
+
+
+def add_restricted_roots(builder: Builder, name: str, identities: Sequence[Json]) -> str:
+    """Add a validator that accepts only the callers whose SPIFFE ID matches one of `identities`. Return its name."""
+    names = [{"san_type": "URI", "matcher": one} for one in identities or ({"exact": _NO_IDENTITY},)]
+    general = builder.secrets[_caller_roots(builder)]["validation_context"]
+    return add_validation(builder, f"{CALLER_ROOTS}:{name}", {**general, "match_typed_subject_alt_names": names})
 
 
 def _caller_roots(builder: Builder) -> str:

@@ -14,9 +14,11 @@ from mesh.envoy.authorization.denials import Denial, Denials
 from mesh.envoy.authorization.jwt import jwt_authentication
 from mesh.envoy.authorization.logic import Condition, any_of, negation
 from mesh.envoy.authorization.requests import REPEATED, RequestConditions
+from mesh.envoy.authorization.server_first import admitted_identities
 from mesh.envoy.builder import Builder
 from mesh.envoy.proto import ADS, present, typed
 from mesh.envoy.resources import Approximation, Json
+from mesh.envoy.tls import add_restricted_roots
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 
 DEFAULT_RULE: Final = "none"  # the name of the RBAC policy that stands for the default policy
@@ -62,6 +64,13 @@ def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -
         source = {"config_source": ADS, "type_urls": [configuration["@type"]]}
         filters.append({"name": resource, "config_discovery": source})
     return filters
+
+
+def caller_roots(builder: Builder, name: str, config: ListenerConfig) -> str:
+    """Return the `roots` of `mesh_downstream`. Those of a TCP listener enforce its intentions; see `server_first`."""
+    if config.authorization is None or config.protocol == "http":
+        return ""
+    return add_restricted_roots(builder, name, admitted_identities(builder, config.authorization))
 
 
 @lru_cache(maxsize=_LISTENERS_CACHED_MAX)
