@@ -75,7 +75,8 @@ class EntryCounter:
         certificate = common.tls_properties.peer_certificate_properties
         names = certificate.subject_alt_name
         found = _SERVICE_ID.fullmatch(names[0].uri) if names else None
-        if found is None:
+        failure = common.downstream_transport_failure_reason
+        if found is None or (failure and not _is_unadmitted(common)):  # the certificate may be forged
             return None
         domain, datacenter, service = found.groups()
         for bundle in self._sidecar.remote_bundles:
@@ -204,6 +205,11 @@ def _destination(target: TargetConfig, common: Entry) -> str:
     return target.imported or target.service
 
 
+def _is_unadmitted(common: Entry) -> bool:
+    """Return whether a handshake failed only because intentions deny the caller, whose chain Envoy has verified."""
+    return "SAN_match" in common.downstream_transport_failure_reason.replace(" ", "_")
+
+
 def _denial(entry: Entry, *, http: bool) -> str:
     """Return the rule that denied a call, or "" if none did."""
     details: str = (
@@ -211,6 +217,8 @@ def _denial(entry: Entry, *, http: bool) -> str:
     )
     if details.startswith(_RBAC_DENIAL):
         return _rule(details.removeprefix(_RBAC_DENIAL).removesuffix("]"))
+    if not http and _is_unadmitted(entry.common_properties):
+        return "intentions"
     return "invalid JWT" if details.startswith(_JWT_DENIAL) else ""
 
 
