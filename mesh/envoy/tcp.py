@@ -1,5 +1,7 @@
 """The TCP proxy of a listener or a gateway's filter chain."""
 
+from collections.abc import Sequence
+
 from mesh.envoy.authorization.server_first import connection_fields
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import add_closed_cluster, add_cluster
@@ -8,7 +10,9 @@ from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import token_bucket
 from mesh.envoy.telemetry import logging_fields
-from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX
+from mesh.proxy.failover import SPARE_ATTEMPTS_MAX
+from mesh.proxy.retry import BACKOFF_BASE_S, BACKOFF_MAX_S, CONNECT_ATTEMPTS_MAX
+from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import ANY_SERVER_NAME, TcpRule
@@ -39,9 +43,9 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
         "stat_prefix": stat_prefix(config),
         **({"cluster": clusters[0]["name"]} if len(clusters) == 1 else {"weighted_clusters": {"clusters": clusters}}),
         "idle_timeout": duration(idle_s or 0),
-        "max_connect_attempts": 1 if router.to_application or config.transparent else CONNECT_ATTEMPTS_MAX,
         **connection_fields(builder, config),
         **logging_fields(builder, config),
+        **({} if router.to_application or config.transparent else _attempts(targets)),
         **present(
             max_downstream_connection_duration=age_max_s and duration(age_max_s),
             hash_policy=is_sticky and [{"source_ip": {}}],
@@ -49,6 +53,14 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
     }
     proxy = extension("envoy.filters.network.tcp_proxy", "filters.network.tcp_proxy.v3.TcpProxy", fields)
     return [*_rate_limit(builder, config), proxy]
+
+
+def _attempts(targets: Sequence[TargetConfig]) -> Json:
+    if not any(one.spans_clusters for one in targets):
+        return {"max_connect_attempts": CONNECT_ATTEMPTS_MAX}
+    # A TCP proxy may pick a failed endpoint again, until Envoy's main thread has ejected it.
+    backoff = {"base_interval": duration(BACKOFF_BASE_S), "max_interval": duration(BACKOFF_MAX_S)}
+    return {"max_connect_attempts": SPARE_ATTEMPTS_MAX, "backoff_options": backoff}
 
 
 def _rate_limit(builder: Builder, config: ListenerConfig) -> list[Json]:

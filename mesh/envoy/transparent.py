@@ -97,9 +97,7 @@ class _Transparent:
         return match.first(cases, otherwise)
 
     def _serve_virtual(self, listener: OutboundListener) -> Json:
-        if listener.on_demand:
-            instead = "calls to services that are not loaded fail; raise preload_services or declare the upstreams"
-            self._builder.approximate("loading services on demand", instead)
+        if listener.on_demand:  # only during a takeover, since the agent loads all services for an external proxy
             return self._closed
         name = f"{listener.bind_address}:{listener.bind_port}"
         return self._serve(name, outbound_config(self._builder, listener), listener.bind_port)
@@ -135,8 +133,7 @@ class _Transparent:
         """Return the outcome for the connections to a port whose address is not that of a virtual listener."""
         denied = [name for name, its in self._listener.denied if its == port]
         hosts.sort(key=lambda one: _specificity(one[0].host))
-        named = [one for one in hosts if one[0].anywhere]
-        granted = [one for one in named if one[0].is_granted and not one[0].host.startswith("*")] if denied else []
+        granted = [one for one in hosts if denied and one[0].anywhere and one[0].is_granted and "*" not in one[0].host]
         if not all(map(_is_network, denied)):
             names = ", ".join(name for name in denied if not _is_network(name))
             instead = f"connections to port {port} are closed, unless an intention allows their host"
@@ -147,16 +144,22 @@ class _Transparent:
         cases += self._by_address(port, [one for one in hosts if not one[0].anywhere])
         # A request with another Host header might still be for a host that must be called over TLS.
         is_encrypted = any(one.reserves_port or (one.originates_tls and one.owns_addresses) for one, _ in hosts)
-        is_closed = self._listener.mesh_only or is_encrypted
-        cases += self._by_name(port, named, _BLOCKED if is_closed else forward_all(self._listener.target.name))
-        cases += self._by_address(port, named)
+        listed = [name for name, its in self._listener.outside if its == port and _is_network(name)]
+        if listed and self._listener.mesh_only:
+            at_listed = self._by_host(port, hosts, self._passthrough(), is_open=not is_encrypted, suffix=" listed")
+            cases.append(((match.has_address(listed),), at_listed))
+        is_open = not (self._listener.mesh_only or is_encrypted)
+        return match.first(cases, self._by_host(port, hosts, self._unknown, is_open=is_open))
+
+    def _by_host(self, port: int, hosts: list[Host], otherwise: Json, *, is_open: bool, suffix: str = "") -> Json:
+        """Return the outcome by a connection's host name. If `is_open`, requests for unknown hosts pass through."""
+        named = [one for one in hosts if one[0].anywhere]
+        unknown = forward_all(self._listener.target.name) if is_open else _BLOCKED
+        cases = [*self._by_name(port, named, unknown, suffix), *self._by_address(port, named)]
         if any(one.reserves_port for one, _listener in hosts):
             self._tls_ports.add(port)
             cases.append(((_IS_PLAINTEXT,), self._closed))
-        listed = [name for name, its in self._listener.outside if its == port and _is_network(name)]
-        if listed and self._listener.mesh_only:
-            cases.append(((match.has_address(listed),), self._passthrough()))
-        return match.first(cases, self._unknown)
+        return match.first(cases, otherwise)
 
     def _by_address(self, port: int, hosts: Iterable[Host]) -> Iterator[Case]:
         cases: list[tuple[int, Case]] = []
