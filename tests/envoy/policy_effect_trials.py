@@ -5,10 +5,10 @@ import pytest
 from tests.e2e.test_policy_effects import (  # noqa: F401
     mesh,
     server,
-    test_jwts_are_verified_without_a_declared_protocol_and_tcp_fails_closed,
+    test_a_deny_intention_blocks_an_external_host_and_explain_agrees,
     test_a_tcp_connection_from_before_a_resource_does_not_bypass_it,
     test_grpc_calls_pass_a_sidecar_that_assumes_http,
-    test_a_deny_intention_blocks_an_external_host_and_explain_agrees,
+    test_jwts_are_verified_without_a_declared_protocol_and_tcp_fails_closed,
 )
 from tests.envoy.harness import SIDES
 

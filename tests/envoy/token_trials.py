@@ -3,8 +3,8 @@
 import pytest
 
 from tests.e2e.test_tokens import (  # noqa: F401
-    mesh,
     issuer,
+    mesh,
     test_documents_say_whose_tokens_count_and_who_needs_one,
     test_intentions_ask_for_tokens_and_follow_the_issuers_keys,
 )
