@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import Destination, add_destinations
-from mesh.envoy.matchers import route_matches
+from mesh.envoy.matchers import header_matcher, route_matches
 from mesh.envoy.proto import fraction, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import added_header, attempts, filter_settings, header_changes
 from mesh.model.claims import is_claim_name
-from mesh.model.match import PathMatch, RouteMatch
+from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.conditions import Listener, decide
 from mesh.proxy.router import normalized_match
@@ -27,6 +27,7 @@ from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, VirtualH
 
 _BODY_BYTES_MAX: Final = 1 << 20  # of a direct response; Envoy's default is 4 KiB
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_HAS_NO_PORT: Final = header_matcher(NamedMatch(":authority", StringMatch("regex", ".*:[0-9]+", invert=True)))
 _REDIRECT_CODES: Final = {
     301: "MOVED_PERMANENTLY", 302: "FOUND", 303: "SEE_OTHER", 307: "TEMPORARY_REDIRECT", 308: "PERMANENT_REDIRECT",
 }  # fmt: skip
@@ -89,7 +90,7 @@ class _Routes:
                 match = replace(match, headers=tuple(one for one in match.headers if not is_claim_name(one.name)))
                 actions = [({}, {"direct_response": {"status": 403}})]
             for conditions in route_matches(match):
-                yield from ({**common, "match": {**conditions, **more}, **action} for more, action in actions)
+                yield from ({**common, "match": _both(conditions, more), **action} for more, action in actions)
 
     def _actions(self, rule: Rule, path: PathMatch | None, common: Json) -> Iterator[tuple[Json, Json]]:
         """Yield the routes of one match, each as its further conditions and its action."""
@@ -97,7 +98,12 @@ class _Routes:
             case Forward() as forward:
                 yield from self._forwards(rule, forward, path)
             case Redirect() as redirect:
-                yield {}, {"redirect": self._redirect(redirect, path)}
+                fields = self._redirect(redirect, path)
+                if fields.get("port_redirect") == _DEFAULT_PORTS.get(redirect.scheme or self._listener.scheme, 0):
+                    # Envoy can replace a request's port but not remove it. A URL omits its default port.
+                    bare = {name: value for name, value in fields.items() if name != "port_redirect"}
+                    yield {"headers": [_HAS_NO_PORT]}, {"redirect": bare}
+                yield {}, {"redirect": fields}
             case DirectResponse(status, body, content_type):
                 action: Json = {"direct_response": present(status=status, body=body and {"inline_string": body})}
                 if body:
@@ -184,6 +190,10 @@ class _Routes:
         )
         rewrite = {} if redirect.path else _rewrite(path, redirect.prefix_rewrite)
         return {**fields, **rewrite, "response_code": _REDIRECT_CODES[redirect.status]}
+
+
+def _both(conditions: Json, more: Json) -> Json:
+    return {**conditions, **more, **present(headers=[*conditions.get("headers", ()), *more.get("headers", ())])}
 
 
 def _rewrite(path: PathMatch | None, replacement: str | None) -> Json:
