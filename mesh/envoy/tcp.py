@@ -11,6 +11,7 @@ from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import token_bucket
 from mesh.envoy.telemetry import logging_fields
 from mesh.proxy.failover import SPARE_ATTEMPTS_MAX
+from mesh.proxy.http_exchange import RELAY_IDLE_TIMEOUT_S
 from mesh.proxy.retry import BACKOFF_BASE_S, BACKOFF_MAX_S, CONNECT_ATTEMPTS_MAX
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.listener import ListenerConfig
@@ -37,6 +38,8 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
     ] or [{"name": add_closed_cluster(builder)}]
     pool = targets[0].pool if targets else defaults
     idle_s = defaults.tcp_idle_timeout_s if pool.tcp_idle_timeout_s is None else pool.tcp_idle_timeout_s
+    if idle_s is None and not router.to_application:  # a caller's sidecar applies its own timeout
+        idle_s = RELAY_IDLE_TIMEOUT_S
     age_max_s = pool.age_max_s or defaults.age_max_s
     is_sticky = any(policy.kind == "source_ip" for one in targets for policy in one.load_balancing.hash_policies)
     fields = {
