@@ -237,8 +237,14 @@ def test_bootstrap_means_one_expected_server(tmp_path: Path) -> None:
         ({"zzzzzz": 1}, "agent.json:1: zzzzzz: unknown key"),
         ({"locality": {}}, "agent.json:1: locality: this key is not supported yet; remove it"),
         ({"acl_token": "x"}, "agent.json:1: acl_token: this key is not supported yet; remove it"),
-        ({"tls": {"grpc": {"use_auto_cert": True}}}, "agent.json:1: tls.grpc.use_auto_cert: this key is not supported yet; remove it"),
-        ({"tls": {"grpc": {"ca_file": "ca.pem"}}}, "agent.json:1: tls.grpc.ca_file: needs tls.grpc.cert_file and tls.grpc.key_file, or those of tls.defaults"),
+        (
+            {"tls": {"grpc": {"use_auto_cert": True}}},
+            "agent.json:1: tls.grpc.use_auto_cert: this key is not supported yet; remove it",
+        ),
+        (
+            {"tls": {"grpc": {"ca_file": "ca.pem"}}},
+            "agent.json:1: tls.grpc.ca_file: needs tls.grpc.cert_file and tls.grpc.key_file, or those of tls.defaults",
+        ),
         ({"server": "yes"}, "agent.json:1: server: must be true or false, not a string"),
         ({"ports": []}, "agent.json:1: ports: must be an object, not a list"),
         ({"ports": {"http": True}}, "agent.json:1: ports.http: must be an integer, not a boolean"),
