@@ -140,7 +140,7 @@ class GrpcPorts:
 
                 host = self._host
                 self._serve = XdsServer(
-                    host.state, host.external, self._requests, host.external_traffic, host.data_dir
+                    host.state, host.external, self._requests, host.credentials, host.external_traffic, host.data_dir
                 ).serve
             return self._serve
 

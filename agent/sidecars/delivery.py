@@ -34,6 +34,7 @@ class Delivery:
         self._tracing = tracing
         self._rng = rng
         self._is_current = False  # whether the current workers have the configurations in `accepted`
+        self._changes = 0  # calls of `worker_changed`
         self._refused: dict[str, SidecarConfig] = {}  # rejected configurations; not retried before `retry_at`
         # rejected configurations with the reason, for `refusal`
         self._refusals: dict[str, tuple[SidecarConfig, str]] = {}
@@ -48,6 +49,7 @@ class Delivery:
     def worker_changed(self) -> None:
         """Record that a worker was replaced. What the previous worker accepted or rejected no longer applies."""
         self._is_current = False
+        self._changes += 1
         self._refused.clear()
 
     def refusal(self, proxy_id: str, config: SidecarConfig | None) -> str:
@@ -106,7 +108,7 @@ class Delivery:
 
     async def _configure(self, sidecars: Mapping[str, SidecarConfig]) -> None:
         tracing = self._tracing
-        former = self.taken
+        former, changes = self.taken, self._changes
         settings = tracing.endpoint, tracing.sampling, tracing.form, tracing.follows_callers
         config = WorkerConfig(0, tuple(sidecars.values()), *settings, directory=self._directory)
         self.taken = await self._data_plane.configure(config)
@@ -118,7 +120,8 @@ class Delivery:
             elif not any(one.gateway for one in sidecars.values()):  # a gateway logs it with its listener's name
                 _LOG.error("a sidecar listener is disabled: %s; the other listeners are not affected", self.taken[key])
         self.accepted = dict(sidecars)
-        self._is_current = self.has_told = True
+        self.has_told = True
+        self._is_current = changes == self._changes  # a proxy may have got another owner meanwhile
 
     async def _push_one_by_one(self, wanted: Mapping[str, SidecarConfig]) -> None:
         """Push the sidecars one at a time, so that a rejected one does not delay a new deny rule of another.

@@ -1,4 +1,8 @@
-"""Authorization of gRPC calls. A call for a proxy needs `service:write` on its service, for as long as it lasts."""
+"""Authorization of gRPC calls. A call for a proxy needs `service:write` on its service, for as long as it lasts.
+
+The agent obtains some keys with further permissions of the token that registered the proxy. Any other token needs
+those permissions too, because the stream carries the keys.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -6,12 +10,17 @@ from typing import Final
 
 import trio
 
+from agent.credentials.store import Credentials
 from agent.services.local_state import LocalState
+from agent.sidecars.external import ExternalProxies
 from agent.state.open_requests import Grant, OpenRequests
 from agent.xds.grpc import Call, GrpcError, Status
+from mesh.acl.identities import require_namespace
 from mesh.acl.tenants import owner_of
 from mesh.errors import MeshError, NotFound, PermissionDenied
+from mesh.gateways.key_access import require_key_permission
 from mesh.model.catalog import Service
+from mesh.model.workload_identity import declared_identity
 
 TOKEN_HEADER: Final = b"x-consul-token"
 FIRST_MESSAGE_S: Final = 10.0
@@ -21,7 +30,11 @@ ID_CHARACTERS_MAX: Final = 256  # in messages
 class Access:
     """The ACL checks of the xDS server. A call without a token uses the agent's default token."""
 
-    def __init__(self, state: LocalState, requests: OpenRequests) -> None:
+    def __init__(
+        self, state: LocalState, requests: OpenRequests, external: ExternalProxies, credentials: Credentials
+    ) -> None:
+        self._external = external
+        self._credentials = credentials
         self._state = state
         self._requests = requests
 
@@ -41,7 +54,23 @@ class Access:
 
     async def require(self, call: Call, registration: Service) -> None:
         """Raise an error unless the call's token is valid for the proxy now."""
-        _require(await self._requests.grant(_token(call)), registration)
+        self._require(await self._requests.grant(_token(call)), registration)
+
+    def _require(self, grant: Grant, registration: Service) -> None:
+        rights, proxy_id = grant.require(), registration.service_id
+        rights.require("service", "write", owner_of(registration))
+        if grant.secret == self._state.token_of(proxy_id):
+            return
+        current = self._state.service(proxy_id) or registration
+        require_namespace(rights, declared_identity(owner_of(current), current.meta))
+        for ref, credential in self._credentials.of(proxy_id).items():
+            if ref.kind == "Secret" and credential.key_pem:
+                require_key_permission(rights, current, ref)
+        proxy = self._external.get(proxy_id)
+        for listener in proxy.sidecar.gateway if proxy else ():
+            for chain in listener.chains:
+                if chain.identity is not None:
+                    rights.require("service", "write", chain.identity.service)
 
     @asynccontextmanager
     async def authorized(self, call: Call, node_id: str) -> AsyncIterator[Service]:
@@ -53,12 +82,12 @@ class Access:
         registration = self._state.service(node_id)
         if registration is None or not registration.kind:
             raise NotFound(f"no sidecar or gateway with the ID {call.subject!r} is registered on this agent")
-        _require(grant, registration)
+        self._require(grant, registration)
         denials: list[MeshError] = []
 
         def check(current: Grant) -> None:
             try:
-                _require(current, registration)
+                self._require(current, registration)
             except MeshError as error:
                 denials.append(error)
                 scope.cancel()
@@ -71,7 +100,3 @@ class Access:
 
 def _token(call: Call) -> str | None:
     return call.header(TOKEN_HEADER) or None
-
-
-def _require(grant: Grant, registration: Service) -> None:
-    grant.require().require("service", "write", owner_of(registration))

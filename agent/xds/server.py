@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 
+from agent.credentials.store import Credentials
 from agent.logs.repeats import RepeatedLog
 from agent.services.local_state import LocalState
 from agent.sidecars.external import ExternalProxies
@@ -31,6 +32,7 @@ class XdsServer:
         state: LocalState,
         external: ExternalProxies,
         requests: OpenRequests,
+        credentials: Credentials,
         traffic: ExternalTraffic,
         data_dir: Path | None,
     ) -> None:
@@ -40,7 +42,7 @@ class XdsServer:
         for proxy_id in {*self._records.ids, *external.ids}:
             self._changed(proxy_id)
         external.subscribe(self._changed)
-        discovery = DiscoveryService(state, external, Access(state, requests), self._records)
+        discovery = DiscoveryService(state, external, Access(state, requests, external, credentials), self._records)
         self._log = RepeatedLog(_LOG)
         self._methods: dict[bytes, Handler] = {
             _ADS + b"DeltaAggregatedResources": discovery.stream,

@@ -167,6 +167,15 @@ def test_a_stream_needs_write_access_to_its_service(agent):
             assert text in client.status()
 
 
+def test_a_stream_needs_access_to_the_namespace_in_its_certificate(agent):
+    proxy = {"DestinationServiceName": "pay", "Config": {"owner": "external"}}
+    service = {"Kind": "connect-proxy", "Name": "pay-proxy", "Port": 21015, "Meta": {"namespace": "shop"}}
+    agent.put("/v1/agent/service/register", service | {"Proxy": proxy})
+    with client_of(agent, token=token_for(agent, "pay")["SecretID"]) as client:
+        client.subscribe("pay-proxy", CLUSTER)
+        assert "lacks permission 'service:write' on \"/ns/shop/sa/pay\"" in client.status()
+
+
 @pytest.mark.parametrize(("method", "expected"), [("DELETE", "UNAUTHENTICATED"), ("PUT", "PERMISSION_DENIED")])
 def test_an_idle_stream_ends_when_its_token_is_deleted_or_loses_access(agent, method, expected):
     token = token_for(agent, "idle")

@@ -441,3 +441,13 @@ def test_the_audit_log_is_configured_as_consuls(tmp_path: Path) -> None:
     assert "Path must name a file" in refusal({"audit": {"enabled": True, "sink": {"a": {}}}}, tmp_path)
     wrong = {"a": sink | {"format": "text"}}
     assert "Format can only be json" in refusal({"audit": {"enabled": True, "sink": wrong}}, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("more", "own", "is_open"),
+    [({}, {}, False), ({"ports": {"grpc_tls": 8503}}, {}, True), ({}, {"grpc": {"verify_incoming": False}}, True)],
+)
+def test_the_default_certificate_opens_the_xds_port_only_on_request(tmp_path, more, own, is_open):
+    defaults = {"cert_file": "agent.pem", "key_file": "agent-key.pem"}
+    config = loaded({"tls": {"defaults": defaults, **own}, **more}, tmp_path)
+    assert config.client_binds("grpc_tls") == ((("127.0.0.1", 8503),) if is_open else ())
