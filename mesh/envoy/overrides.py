@@ -14,12 +14,13 @@ from mesh.envoy.clusters import add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import PUBLIC_LISTENER
 from mesh.envoy.resources import Json
+from mesh.envoy.route_policies import CORS_FILTER, FAULT_FILTER, ROUTE_LIMIT_FILTER
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.proxyconfig.listener import ListenerConfig
 
 _NOT_APPLIED: Final = "the override is not applied"
-_ROUTER: Final = "envoy.filters.http.router"
-_TCP_PROXY: Final = "envoy.filters.network.tcp_proxy"
+_ROUTING_FILTERS: Final = (ROUTE_LIMIT_FILTER, CORS_FILTER, FAULT_FILTER, "envoy.filters.http.router")
+_WAITING_FIELDS: Final = ("upstream_connect_mode", "max_early_data_bytes")  # see `authorization.server_first`
 
 
 def parse_override(builder: Builder, config: Mapping[str, object], key: str) -> Json | None:
@@ -79,7 +80,11 @@ def override_inbound(builder: Builder) -> None:
         builder.approximate(f"{key} with permissive mTLS or several ports", _NOT_APPLIED)
         return
     try:
-        secured = {**given, "filter_chains": [_secured(one, generated[0]) for one in given.get("filter_chains") or ()]}
+        secured = {
+            **given,
+            "traffic_direction": "INBOUND",
+            "filter_chains": [_secured(one, generated[0]) for one in given.get("filter_chains") or ()],
+        }
         if "default_filter_chain" in given:
             secured["default_filter_chain"] = _secured(given["default_filter_chain"], generated[0])
     except TypeError:
@@ -106,23 +111,39 @@ def _secured(given: object, generated: Json) -> Json:
         filters = [
             _secured_manager(one, last["typed_config"]) if _is_connection_manager(one) else one for one in filters
         ]
-    elif last["name"] != _TCP_PROXY or last["typed_config"].get("cluster") != LOCAL_APPLICATION:
-        return generated  # it closes every connection
-    return {**chain, "transport_socket": generated["transport_socket"], "filters": [*network, *filters]}
+    else:
+        waits = {key: last["typed_config"][key] for key in _WAITING_FIELDS if key in last["typed_config"]}
+        filters = [_with_settings(one, waits) if _has_type(one, "TcpProxy") else one for one in filters]
+    # The generated name changes when access is withdrawn, and any change makes Envoy drain the chain.
+    metadata = _fields(chain.get("metadata", {}))
+    marks = {**metadata.get("filter_metadata", {}), "mesh": {"chain": generated["name"]}}
+    return {
+        **chain,
+        "metadata": {**metadata, "filter_metadata": marks},
+        "transport_socket": generated["transport_socket"],
+        "filters": [*network, *filters],
+    }
+
+
+def _has_type(network_filter: Json, message: str) -> bool:
+    return str(_fields(network_filter.get("typed_config", {})).get("@type")).endswith(f".{message}")
+
+
+def _with_settings(network_filter: Json, settings: Json) -> Json:
+    return {**network_filter, "typed_config": {**_fields(network_filter["typed_config"]), **settings}}
 
 
 def _is_connection_manager(network_filter: Json) -> bool:
-    return str(_fields(network_filter.get("typed_config", {})).get("@type")).endswith(".HttpConnectionManager")
+    return _has_type(network_filter, "HttpConnectionManager")
 
 
 def _secured_manager(network_filter: Json, generated: Json) -> Json:
     manager = _fields(network_filter["typed_config"])
-    ours = [one for one in generated["http_filters"] if one["name"] != _ROUTER]
-    names = {one["name"] for one in ours}
-    theirs = [one for one in manager.get("http_filters") or () if _fields(one).get("name") not in names]
+    ours = [one for one in generated["http_filters"] if one["name"] not in _ROUTING_FILTERS]
+    theirs = list(manager.get("http_filters") or ())
     # Rules must see the path that the application gets.
     paths = {key: generated[key] for key in ("normalize_path", "merge_slashes", "path_with_escaped_slashes_action")}
-    return {**network_filter, "typed_config": {**manager, **paths, "http_filters": [*ours, *theirs]}}
+    return _with_settings(network_filter, {**paths, "http_filters": [*ours, *theirs]})
 
 
 def _override_cluster(builder: Builder, config: Mapping[str, object], key: str, name: str) -> None:

@@ -1,0 +1,192 @@
+"""The names, the sharing and the overrides of the resources for Envoy. `tests/envoy` tries them with traffic."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from mesh.authz import SourceRule
+from mesh.envoy.options import Options
+from mesh.envoy.proto import duration
+from mesh.envoy.render import render
+from mesh.proxy.sidecar_config import (
+    DynamicHosts,
+    EndpointConfig,
+    InboundListener,
+    LimitsConfig,
+    OutboundListener,
+    SidecarConfig,
+    TargetConfig,
+    TrustBundle,
+)
+from mesh.traffic.policy import LoadBalancing, Probation
+
+DOMAIN = "local.consul"
+INBOUND = InboundListener("10.0.0.1", 21000, "127.0.0.1", 8080, intentions=(SourceRule("front", "allow"),))
+PUBLIC = "public_listener:10.0.0.1:21000"
+MANAGER = "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
+
+
+def identity(service, domain=DOMAIN, datacenter="dc1"):
+    return f"spiffe://{domain}/ns/default/dc/{datacenter}/svc/{service}"
+
+
+def name_of(service):
+    return f"{service}.default.dc1.internal.{DOMAIN}"
+
+
+def target(service, *addresses, **fields):
+    endpoints = tuple(EndpointConfig(one, one, 21000) for one in addresses or ("10.0.0.2",))
+    return replace(TargetConfig(service, (identity(service),), endpoints, sni=name_of(service)), **fields)
+
+
+def sidecar(*targets, **fields):
+    outbound = tuple(OutboundListener("127.0.0.1", 9000 + at, one, "http") for at, one in enumerate(targets))
+    own = SidecarConfig("web-proxy", "web", "dc1", DOMAIN, identity("web"), "chain", "secret key", ("root",))
+    return replace(own, outbound=outbound, **fields)
+
+
+def changed(before, after):
+    """Return the names of the resources that are new objects, by their kind."""
+    first = render(before, Options())
+    second = render(after, Options(), first)
+    assert second == render(after, Options())
+    found = {
+        kind.rpartition(".")[2]: [name for name, one in resources.items() if one is not first.by_type[kind].get(name)]
+        for kind, resources in second.by_type.items()
+    }
+    return {kind: names for kind, names in found.items() if names}
+
+
+def test_listeners_and_clusters_have_consuls_names():
+    remote = target("db", name="db@dc2", imported="db@dc2", datacenter="dc2")
+    peered = target("db", name="db@peer=east", imported="db@peer=east")
+    resources = render(
+        sidecar(target("api"), target("api", name="api:admin"), remote, peered, inbound=INBOUND), Options()
+    )
+    assert list(resources.listeners)[:2] == [PUBLIC, "api:127.0.0.1:9000"]
+    assert list(resources.clusters) == [
+        "local_app",
+        name_of("api"),
+        f"admin.{name_of('api')}",
+        f"db.default.dc2.internal.{DOMAIN}",
+        f"db.default.east.external.{DOMAIN}",
+    ]
+
+
+def test_upstreams_share_a_cluster_only_if_their_settings_are_equal():
+    resources = render(sidecar(target("api"), target("api"), target("api", limits=LimitsConfig(5))), Options())
+    assert list(resources.clusters) == [name_of("api"), f"{name_of('api')}~2"]
+
+
+def test_a_new_endpoint_changes_only_its_clusters_endpoints():
+    before, after = (sidecar(target("api", *some), target("db"), inbound=INBOUND) for some in (["10.1.0.1"], ["::2"]))
+    assert changed(before, after) == {"ClusterLoadAssignment": [name_of("api")]}
+
+
+def test_a_ca_rotation_changes_only_secrets():
+    before = sidecar(target("api"), inbound=INBOUND)
+    after = replace(before, certificate_chain_pem="new", private_key_pem="new", trust_roots_pem=("root", "new"))
+    assert changed(before, after).keys() == {"Secret"}
+
+
+def test_only_the_leafs_secret_has_the_private_key():
+    resources = render(sidecar(target("api"), inbound=INBOUND), Options())
+    holders = [name for some in resources.by_type.values() for name, one in some.items() if "secret key" in str(one)]
+    assert (holders, "secret key" in repr(resources)) == (["leaf"], False)
+
+
+def test_priorities_have_no_gaps_and_prefer_the_proxys_zone():
+    places = (("r/b", 0), ("r/a", 0), ("r/a", 5))
+    endpoints = tuple(
+        EndpointConfig(str(at), f"10.1.0.{at}", 1, priority=priority, locality=place)
+        for at, (place, priority) in enumerate(places)
+    )
+    near = target("api", endpoints=endpoints, load_balancing=LoadBalancing(locality="prefer"))
+    groups = render(sidecar(near, locality="r/a"), Options()).endpoints[name_of("api")]["endpoints"]
+    assert [(one.get("priority", 0), one["locality"]["zone"]) for one in groups] == [(0, "a"), (1, "b"), (2, "a")]
+
+
+def test_a_cluster_that_shares_the_trust_domain_is_trusted_only_as_a_server_of_its_own_services():
+    remote = target("db", expected_spiffe_ids=(identity("db", datacenter="dc2"),))
+    bundles = (TrustBundle(DOMAIN, "dc2", ("their root",)),)
+    resources = render(sidecar(target("api"), remote, inbound=INBOUND, remote_bundles=bundles), Options())
+    (secret,) = (name for name, one in resources.secrets.items() if "their root" in str(one))
+    assert [name for name, one in resources.clusters.items() if secret in str(one)] == [name_of("db")]
+    assert secret not in str(resources.listeners)
+    assert list(map(str, resources.approximations)) == [
+        "callers from datacenter dc2, which shares a trust domain: they are denied"
+    ]
+
+
+def test_features_that_envoy_lacks_are_reported_once():
+    tuned = target("api", load_balancing=LoadBalancing("peak_ewma"), probation=Probation())
+    assert [one.feature for one in render(sidecar(tuned, tuned), Options()).approximations] == [
+        "failure accrual for api",
+        "peak EWMA load balancing for api",
+    ]
+
+
+@pytest.mark.parametrize(
+    "dynamic",
+    [DynamicHosts("*.example.test", 443), DynamicHosts("a.test", 443, follows_dialed=True, denied=("b.test",))],
+)
+def test_a_host_whose_address_envoy_cannot_check_has_no_endpoints(dynamic):
+    resources = render(sidecar(TargetConfig("host", (), plain=True, dynamic=dynamic)), Options())
+    assert (resources.endpoints["external~host"]["endpoints"], len(resources.approximations)) == ([], 1)
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(0, "0s"), (1e-9, "0.001s"), (0.25, "0.25s"), (100, "100s")])
+def test_a_duration_is_zero_only_if_it_is_disabled(seconds, text):
+    assert duration(seconds) == text
+
+
+@pytest.mark.parametrize(
+    "text", ["{", "[]", "[" * 100_000, "{}", '{"name": "a", "filterChains": 1}', '{"name": "a", "filter_chains": [2]}']
+)
+def test_an_invalid_override_is_reported_and_changes_nothing(text):
+    own = sidecar(inbound=INBOUND)
+    resources = render(own, Options({"envoy_public_listener_json": text}))
+    assert resources.listeners == render(own, Options()).listeners
+    assert [one.feature.split()[0] for one in resources.approximations] == ["envoy_public_listener_json"]
+
+
+def overridden_chain(inbound, *filters, **options):
+    given = {"name": "mine", "filterChains": [{"transportSocket": {"name": "raw"}, "filters": list(filters)}]}
+    config = {"envoy_public_listener_json": json.dumps(given)}
+    (listener,) = render(sidecar(inbound=inbound), Options(config, **options)).listeners.values()
+    return listener["filter_chains"][0]
+
+
+def generated_chain(inbound):
+    return render(sidecar(inbound=inbound), Options()).listeners[PUBLIC]["filter_chains"][0]
+
+
+def test_an_overridden_public_listener_keeps_mtls_and_intentions():
+    chain, generated = overridden_chain(INBOUND, {"name": "mine"}), generated_chain(INBOUND)
+    assert chain["transport_socket"] == generated["transport_socket"]
+    assert chain["filters"] == [*generated["filters"][:-1], {"name": "mine"}]
+    assert overridden_chain(INBOUND, {"name": "mine"}, revocations={"": 1}) != chain  # so that Envoy drains it
+
+
+def test_an_overridden_http_listener_authorizes_before_its_own_filters_or_is_not_applied():
+    inbound = replace(INBOUND, protocol="http")
+    manager = {"name": "http", "typedConfig": {"@type": MANAGER, "httpFilters": [{"name": "mine"}]}}
+    ours = generated_chain(inbound)["filters"][-1]["typed_config"]["http_filters"]
+    secured = overridden_chain(inbound, manager)["filters"][-1]["typed_config"]
+    assert (secured["http_filters"], secured["normalize_path"]) == ([*ours[:-4], {"name": "mine"}], True)
+    assert overridden_chain(inbound, {"name": "tcp"}) == generated_chain(inbound)
+
+
+def test_an_overridden_cluster_keeps_its_name_and_its_mtls():
+    own, given = sidecar(target("api")), '{"name": "mine", "connectTimeout": "1s", "transportSocket": {"name": "raw"}}'
+    clusters = render(own, Options(upstream_configs={9000: {"envoy_cluster_json": given}})).clusters
+    socket = render(own, Options()).clusters[name_of("api")]["transport_socket"]
+    assert clusters == {
+        name: {"name": name, "connect_timeout": "1s", "transport_socket": socket} for name in (name_of("api"), "mine")
+    }
+
+
+def test_an_overridden_upstream_listener_replaces_the_generated_one():
+    options = Options(upstream_configs={9000: {"envoy_listener_json": '{"name": "mine"}'}})
+    assert list(render(sidecar(target("api"), target("db")), options).listeners) == ["mine", "db:127.0.0.1:9001"]
