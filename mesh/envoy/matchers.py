@@ -2,8 +2,10 @@
 
 import re
 
+from mesh.envoy.authorization.claims import JWT_FILTER, claim_values, payload_key
 from mesh.envoy.proto import present
 from mesh.envoy.resources import Json
+from mesh.model.claims import claim_of, is_claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 
 
@@ -26,7 +28,8 @@ def header_matcher(named: NamedMatch) -> Json:
 
 def route_matches(match: RouteMatch) -> list[Json]:
     """Return the alternative `RouteMatch`es for a match's conditions on the request itself."""
-    headers = [header_matcher(one) for one in match.headers]
+    headers = [header_matcher(one) for one in match.headers if not is_claim_name(one.name)]
+    claims = [_claim(*claim, one.match) for one in match.headers if (claim := claim_of(one.name)) is not None]
     if match.methods:
         methods = StringMatch("regex", "|".join(map(re.escape, match.methods)))
         headers.append(header_matcher(NamedMatch(":method", methods)))
@@ -36,7 +39,26 @@ def route_matches(match: RouteMatch) -> list[Json]:
         **present(query_parameters=[_parameter(one) for one in match.query if not one.match.invert]),
     }
     alternatives = [[*headers, _authority(one)] for one in match.authorities] or [headers]
-    return [{**common, **present(headers=one)} for one in alternatives]
+    return [{**common, **present(headers=one, dynamic_metadata=claims)} for one in alternatives]
+
+
+def _claim(provider: str, path: tuple[str, ...], match: StringMatch) -> Json:
+    """Return a condition on a verified JWT, or on its claim at `path`. One matching item of a list is enough."""
+    if match.kind == "present" and not path:
+        values: list[Json] = [{"present_match": True}]
+    elif match.kind in ("exact", "prefix", "suffix") and not match.ignore_case:
+        values = claim_values(provider, path, match.kind, match.value, broad=False)
+    elif match.kind == "present":
+        values = claim_values(provider, path, "prefix", "", broad=False)
+    else:
+        text: Json = {"string_match": string_matcher(match)}
+        values = [text, {"list_match": {"one_of": text}}]
+    return {
+        "filter": JWT_FILTER,
+        "path": [{"key": one} for one in (payload_key(provider), *path)],
+        "value": values[0] if len(values) == 1 else {"or_match": {"value_matchers": values}},
+        **present(invert=match.invert),
+    }
 
 
 def _path(path: PathMatch | None) -> Json:

@@ -16,7 +16,6 @@ from mesh.envoy.matchers import header_matcher, route_matches
 from mesh.envoy.proto import fraction, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import added_header, attempts, filter_settings, header_changes
-from mesh.model.claims import is_claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.conditions import Listener, decide
@@ -83,11 +82,10 @@ class _Routes:
             if match is None:
                 continue
             actions = list(self._actions(rule, match.path, common))
-            if match.sources or any(is_claim_name(one.name) for one in match.headers):
+            if match.sources:
                 # Skipping the rule would send its requests along a later one, which might be more permissive.
-                feature = f"the route {rule.name or 'without a name'}, which matches the caller or its JWT claims"
+                feature = f"the route {rule.name or 'without a name'}, which matches the caller of an inbound request"
                 self._builder.approximate(feature, "requests that match its other conditions get 403")
-                match = replace(match, headers=tuple(one for one in match.headers if not is_claim_name(one.name)))
                 actions = [({}, {"direct_response": {"status": 403}})]
             for conditions in route_matches(match):
                 yield from ({**common, "match": _both(conditions, more), **action} for more, action in actions)

@@ -31,6 +31,12 @@ def claim_condition(provider: str, path: tuple[str, ...], kind: str, text: str, 
     """
     if not path:
         return _principal(provider, kind, text)
+    values = claim_values(provider, path, kind, text, broad=broad)
+    return any_of(has_metadata(JWT_FILTER, (payload_key(provider), *path), one) for one in values)
+
+
+def claim_values(provider: str, path: tuple[str, ...], kind: str, text: str, *, broad: bool) -> list[Json]:
+    """Return the alternative `ValueMatcher`s of `claim_condition`."""
     strings = [_string(kind, text)]
     if not provider and path in _SPACED_CLAIMS and text and not any(one.isspace() for one in text):
         strings = [regex(rf"(?s)(?:.*\s)?{around(kind, literal(text))}(?:\s.*)?")]
@@ -41,8 +47,7 @@ def claim_condition(provider: str, path: tuple[str, ...], kind: str, text: str, 
         values += [{"double_match": {"exact": float(text)}}] if _NUMBER.fullmatch(text) else []
     elif not text or (broad and _PART_OF_NUMBER.fullmatch(text)):
         values.append(_ANY_NUMBER)
-    values += [{"list_match": {"one_of": one}} for one in values]
-    return any_of(has_metadata(JWT_FILTER, (payload_key(provider), *path), one) for one in values)
+    return [*values, *({"list_match": {"one_of": one}} for one in values)]
 
 
 def _string(kind: str, text: str) -> Json:

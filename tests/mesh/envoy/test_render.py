@@ -9,6 +9,7 @@ from mesh.authz import SourceRule
 from mesh.envoy.options import Options
 from mesh.envoy.proto import duration
 from mesh.envoy.render import render
+from mesh.model.match import RouteMatch
 from mesh.proxy.sidecar_config import (
     DynamicHosts,
     EndpointConfig,
@@ -20,6 +21,7 @@ from mesh.proxy.sidecar_config import (
     TrustBundle,
 )
 from mesh.traffic.policy import LoadBalancing, Probation
+from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 
 DOMAIN = "local.consul"
 INBOUND = InboundListener("10.0.0.1", 21000, "127.0.0.1", 8080, intentions=(SourceRule("front", "allow"),))
@@ -190,3 +192,11 @@ def test_an_overridden_cluster_keeps_its_name_and_its_mtls():
 def test_an_overridden_upstream_listener_replaces_the_generated_one():
     options = Options(upstream_configs={9000: {"envoy_listener_json": '{"name": "mine"}'}})
     assert list(render(sidecar(target("api"), target("db")), options).listeners) == ["mine", "db:127.0.0.1:9001"]
+
+
+def test_a_route_that_envoy_cannot_decide_denies_its_requests():
+    only_front = Rule(Forward((WeightedTarget("local_app"),)), "front", (RouteMatch(sources=("front",)),))
+    inbound = replace(INBOUND, protocol="http", routes=RouteTable((VirtualHost((only_front,)),)))
+    resources = render(sidecar(inbound=inbound), Options())
+    (route,) = resources.routes["public_listener"]["virtual_hosts"][0]["routes"]
+    assert (route["direct_response"], len(resources.approximations)) == ({"status": 403}, 1)
