@@ -18,3 +18,6 @@ def side(request, mesh, module_envoys):  # noqa: F811
     callers, callees = ([(mesh.agent, one) for one in names] for names in (("web",), ("api",)))
     module_envoys.run_side(request.param, callers, callees)
     mesh.wait(lambda: mesh.ask(of="api").status == 200)
+    yield
+    for entry in ("service-intentions/api", "jwt-provider/okta"):  # the last test leaves them
+        assert mesh.agent.request("DELETE", f"/v1/config/{entry}")[0] == 200
