@@ -150,6 +150,7 @@ nav:
       - reference/response-flags.md
       - reference/service-ports.md
       - reference/remote-upstreams.md
+      - reference/envoy.md
       - reference/xds.md
       - reference/ports.md
       - reference/limits.md
