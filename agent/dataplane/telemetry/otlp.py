@@ -154,7 +154,7 @@ class OtlpSender(Generic[ItemT]):
 
 def _partial_success(body: bytes) -> tuple[int, str]:
     """Return how many items a successful response rejects, and why. All signals' responses have the same layout."""
-    from google.protobuf.message import DecodeError  # type: ignore[import-untyped]
+    from google.protobuf.message import DecodeError
     from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceResponse
 
     try:
