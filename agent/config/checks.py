@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import cast, get_args
 
 from agent.config.given import Given
-from agent.config.tls import check_grpc, check_listener, check_rpc
+from agent.config.tls import check_grpc, check_https, check_rpc
 from agent.config.values import AgentConfig, LimitMode, Listener, Telemetry
 from agent.net.addresses import UNIX_PREFIX, split_address
 from agent.parsing.notices import refuse
@@ -61,7 +61,7 @@ def check(given: Given, config: AgentConfig) -> None:
     problem = meta_problem(config.node_meta)
     if problem:
         raise given.error("node_meta", problem)
-    check_listener(given, "tls.https", config.tls_https)
+    check_https(given, config.tls_https)
     check_grpc(given, config.tls_grpc)
     check_rpc(given, config.tls_internal_rpc)
     try:

@@ -79,7 +79,7 @@ def openssl_ciphers(suites: str) -> str:
     return ":".join(CIPHER_SUITES[name] for name in names)
 
 
-def check_listener(given: Given, section: str, listener: TlsListener) -> None:
+def check_https(given: Given, listener: TlsListener, section: str = "tls.https") -> None:
     """Raise ConfigError if the settings in `section` are invalid. The files are not read here."""
     if listener.tls_min_version not in TLS_VERSIONS:
         text = f"{listener.tls_min_version!r} is not one of {', '.join(TLS_VERSIONS)}"
@@ -98,7 +98,7 @@ def check_listener(given: Given, section: str, listener: TlsListener) -> None:
 
 def check_grpc(given: Given, listener: TlsListener) -> None:
     """Raise ConfigError if the `tls.grpc` settings are invalid, or would have no effect without a certificate."""
-    check_listener(given, "tls.grpc", listener)
+    check_https(given, listener, "tls.grpc")
     if listener != TlsListener() and not (listener.cert_file and listener.key_file):
         key = next(key for key in given.values if key.startswith(_GRPC))
         raise given.error(key, "needs tls.grpc.cert_file and tls.grpc.key_file, or those of tls.defaults")
