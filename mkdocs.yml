@@ -140,6 +140,7 @@ nav:
       - reference/resources.md
       - reference/traffic.md
       - reference/intentions.md
+      - reference/envoy-policy.md
       - reference/mesh-gateways.md
       - reference/peering.md
       - reference/redirection.md

@@ -51,20 +51,24 @@ def _permissions(access: Access, deciding: dict[str, SourceRule], source: str) -
 
 
 def _narrows(before: Sequence[Permission], after: Sequence[Permission]) -> bool:
-    """Return False if `after` results from `before` by adding allows and removing denies, or allows every call."""
-    if all(one.action == "deny" for one in before) or all(one.action == "allow" for one in after):
-        return False
-    old, new = list(reversed(before)), list(reversed(after))
-    while old and new:
-        if old[-1] == new[-1]:
-            del old[-1], new[-1]
-        elif new[-1].action == "allow":
-            del new[-1]
-        elif old[-1].action == "deny":
-            del old[-1]
+    """Return False if each allow of `before`, or one for all calls, is in `after` with no new deny ahead of it."""
+    now = _denies_ahead(after)
+    return not all(
+        any(one in now and now[one] <= denies for one in (allow, *_ALLOW_ALL))
+        for allow, denies in _denies_ahead(before).items()
+    )
+
+
+def _denies_ahead(permissions: Sequence[Permission]) -> dict[Permission, frozenset[Permission]]:
+    """Return each allow with the denies that precede it."""
+    found: dict[Permission, frozenset[Permission]] = {}
+    denies: frozenset[Permission] = frozenset()
+    for one in permissions:
+        if one.action == "allow":
+            found.setdefault(one, denies)
         else:
-            return True
-    return bool(new)  # a deny after the last of the old permissions
+            denies |= {one}
+    return found
 
 
 def _policy_rules(access: Access, action: str) -> set[PolicyRule] | None:

@@ -71,6 +71,9 @@ def add_inbound(builder: Builder, listener: InboundListener) -> None:
     )
     address, rendered = listener.bind_address, list(chains.by_name.values())
     add_listener(builder, PUBLIC_LISTENER, address, listener.bind_port, rendered, "inbound", **fields)
+    if any(builder.options.revocations.values()):
+        instead = "Envoy closes all connections that were open then, after its --drain-time-s"
+        builder.approximate("closing a denied caller's connections when a rule changes", instead)
     if any(one.rate_limit and one.protocol == "http" and (one.port_name or one.mtls != "strict") for one in ports):
         feature = "an instance's rate limit with permissive mTLS or named ports"
         builder.approximate(feature, "each of the port's filter chains has the whole limit")

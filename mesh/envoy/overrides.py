@@ -3,56 +3,27 @@
 An override that cannot be used is reported, and the generated resource stays.
 """
 
-import re
 from collections.abc import Mapping
 from typing import Final
 
-import msgspec
-
+from mesh.envoy.authorization.server_first import DELAYED_CONNECTION
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import PUBLIC_LISTENER
+from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import CORS_FILTER, FAULT_FILTER, ROUTE_LIMIT_FILTER
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.proxyconfig.listener import ListenerConfig
 
-_NOT_APPLIED: Final = "the override is not applied"
 _ROUTING_FILTERS: Final = (ROUTE_LIMIT_FILTER, CORS_FILTER, FAULT_FILTER, "envoy.filters.http.router")
-_WAITING_FIELDS: Final = ("upstream_connect_mode", "max_early_data_bytes")  # see `authorization.server_first`
-
-
-def parse_override(builder: Builder, config: Mapping[str, object], key: str) -> Json | None:
-    """Return the message that a key of `config` has as JSON, or None if it has none or an invalid one.
-
-    The names of the message's own fields are converted from camel case, which protobuf's JSON also allows.
-    """
-    given = config.get(key)
-    if not given:
-        return None
-    try:
-        parsed = msgspec.json.decode(given) if isinstance(given, str) else given
-    except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
-        builder.approximate(f"{key} is not valid JSON ({error})", _NOT_APPLIED)
-        return None
-    if not isinstance(parsed, dict):
-        builder.approximate(f"{key} is not a JSON object", _NOT_APPLIED)
-        return None
-    return {name: value for name, value in _fields(parsed).items() if name != "@type"}
-
-
-def _fields(message: object) -> Json:
-    """Return a message with the names of its fields in snake case. Raise TypeError if it is no object."""
-    if not isinstance(message, dict):
-        raise TypeError
-    return {re.sub("[A-Z]", lambda found: f"_{found[0].lower()}", name): value for name, value in message.items()}
 
 
 def _named(builder: Builder, config: Mapping[str, object], key: str) -> Json | None:
     message = parse_override(builder, config, key)
     if message is not None and not (isinstance(message.get("name"), str) and message["name"]):
-        builder.approximate(f"{key} has no name", _NOT_APPLIED)
+        builder.approximate(f"{key} has no name", NOT_APPLIED)
         return None
     return message
 
@@ -77,7 +48,7 @@ def override_inbound(builder: Builder) -> None:
         return
     generated = builder.listeners[name]["filter_chains"]
     if len(generated) != 1:
-        builder.approximate(f"{key} with permissive mTLS or several ports", _NOT_APPLIED)
+        builder.approximate(f"{key} with permissive mTLS or several ports", NOT_APPLIED)
         return
     try:
         secured = {
@@ -88,9 +59,9 @@ def override_inbound(builder: Builder) -> None:
         if "default_filter_chain" in given:
             secured["default_filter_chain"] = _secured(given["default_filter_chain"], generated[0])
     except TypeError:
-        builder.approximate(f"{key} has an invalid filter chain", _NOT_APPLIED)
+        builder.approximate(f"{key} has an invalid filter chain", NOT_APPLIED)
     except _CannotAuthorize:
-        builder.approximate(f"{key} has a filter chain without HTTP, but the service's protocol is HTTP", _NOT_APPLIED)
+        builder.approximate(f"{key} has a filter chain without HTTP, but the service's protocol is HTTP", NOT_APPLIED)
     else:
         del builder.listeners[name]
         builder.listeners[given["name"]] = secured
@@ -102,8 +73,8 @@ class _CannotAuthorize(Exception):
 
 def _secured(given: object, generated: Json) -> Json:
     """Return a chain of the public listener with the generated chain's mTLS and authorization before its filters."""
-    chain = _fields(given)
-    filters = [_fields(one) for one in chain.get("filters") or ()]
+    chain = fields_of(given)
+    filters = [fields_of(one) for one in chain.get("filters") or ()]
     *network, last = generated["filters"]
     if last["name"] == CONNECTION_MANAGER:
         if not any(map(_is_connection_manager, filters)):
@@ -112,10 +83,10 @@ def _secured(given: object, generated: Json) -> Json:
             _secured_manager(one, last["typed_config"]) if _is_connection_manager(one) else one for one in filters
         ]
     else:
-        waits = {key: last["typed_config"][key] for key in _WAITING_FIELDS if key in last["typed_config"]}
+        waits = {key: last["typed_config"][key] for key in DELAYED_CONNECTION if key in last["typed_config"]}
         filters = [_with_settings(one, waits) if _has_type(one, "TcpProxy") else one for one in filters]
     # The generated name changes when access is withdrawn, and any change makes Envoy drain the chain.
-    metadata = _fields(chain.get("metadata", {}))
+    metadata = fields_of(chain.get("metadata", {}))
     marks = {**metadata.get("filter_metadata", {}), "mesh": {"chain": generated["name"]}}
     return {
         **chain,
@@ -126,11 +97,11 @@ def _secured(given: object, generated: Json) -> Json:
 
 
 def _has_type(network_filter: Json, message: str) -> bool:
-    return str(_fields(network_filter.get("typed_config", {})).get("@type")).endswith(f".{message}")
+    return str(fields_of(network_filter.get("typed_config", {})).get("@type")).endswith(f".{message}")
 
 
 def _with_settings(network_filter: Json, settings: Json) -> Json:
-    return {**network_filter, "typed_config": {**_fields(network_filter["typed_config"]), **settings}}
+    return {**network_filter, "typed_config": {**fields_of(network_filter["typed_config"]), **settings}}
 
 
 def _is_connection_manager(network_filter: Json) -> bool:
@@ -138,7 +109,7 @@ def _is_connection_manager(network_filter: Json) -> bool:
 
 
 def _secured_manager(network_filter: Json, generated: Json) -> Json:
-    manager = _fields(network_filter["typed_config"])
+    manager = fields_of(network_filter["typed_config"])
     ours = [one for one in generated["http_filters"] if one["name"] not in _ROUTING_FILTERS]
     theirs = list(manager.get("http_filters") or ())
     # Rules must see the path that the application gets.

@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import add_cluster
+from mesh.envoy.override_json import parse_override
 from mesh.envoy.proto import duration
 from mesh.envoy.resources import TYPE_PREFIX, Json
 from mesh.proxy.sidecar_config import EndpointConfig, OriginatedTls, TargetConfig
@@ -19,6 +20,8 @@ def tracing_fields(builder: Builder, config: ListenerConfig) -> Json:
     options, own = builder.options, config.stats.trace_sampling
     if own is not None and own < 0:
         return {}
+    if (given := parse_override(builder, options.config, "envoy_listener_tracing_json")) is not None:
+        return {"tracing": given}
     if options.config.get("envoy_tracing_json"):  # as in Consul, the bootstrap's tracer only continues traces
         return {"tracing": {"random_sampling": {"value": 0}}}
     collector = _collector(builder)

@@ -53,8 +53,8 @@ class EnvoyPolicies:
         self.ports = free_ports(len(listeners))
         self._directory = directory
         self._listeners = listeners
-        self._authorities = {"": Authority(), PEER: Authority("99999999-2222-3333-4444-555555555555")}
-        own, peer = self._authorities.values()
+        self.authorities = {"": Authority(), PEER: Authority("99999999-2222-3333-4444-555555555555")}
+        own, peer = self.authorities.values()
         bundle = TrustBundle(peer.trust_domain, "dc1", (peer.root.root_cert_pem,), PEER)
         self._sidecar = own.sidecar(SERVICE, remote_bundles=(bundle,))
         self._contexts: dict[ServiceRef, ssl.SSLContext] = {}
@@ -66,7 +66,7 @@ class EnvoyPolicies:
             "certificate_chain": {"inline_string": sidecar.certificate_chain_pem},
             "private_key": {"inline_string": sidecar.private_key_pem},
         }
-        roots = {"inline_string": "".join(one.root.root_cert_pem for one in self._authorities.values())}
+        roots = {"inline_string": "".join(one.root.root_cert_pem for one in self.authorities.values())}
         common = {"tls_certificates": [own], "validation_context": {"trusted_ca": roots}}
         context = {"require_client_certificate": True, "common_tls_context": common}
         tls = extension("tls", "transport_sockets.tls.v3.DownstreamTlsContext", context)
@@ -108,6 +108,15 @@ class EnvoyPolicies:
         }
         return [extension("http", "filters.network.http_connection_manager.v3.HttpConnectionManager", manager)]
 
+    def present(self, caller: ServiceRef, leaf: tuple[str, str]) -> None:
+        """Use this certificate chain and key for the caller's connections."""
+        path = self._directory / "caller.pem"
+        path.write_text("".join(leaf))
+        context = self._contexts[caller] = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.load_verify_locations(cadata=self._sidecar.trust_roots_pem[0])
+        context.load_cert_chain(path)
+
     def _connect(self, number: int, caller: ServiceRef) -> socket.socket:
         sock = socket.create_connection(("127.0.0.1", self.ports[number]), LIMIT_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -115,15 +124,8 @@ class EnvoyPolicies:
             return sock
         if caller not in self._contexts:
             peer, name = split_source(caller.name)
-            leaf = self._authorities[peer].leaf(
-                name, namespace=caller.namespace, service_account=caller.service_account
-            )
-            path = self._directory / "caller.pem"
-            path.write_text("".join(leaf))
-            context = self._contexts[caller] = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname = False
-            context.load_verify_locations(cadata=self._sidecar.trust_roots_pem[0])
-            context.load_cert_chain(path)
+            leaf = self.authorities[peer].leaf(name, namespace=caller.namespace, service_account=caller.service_account)
+            self.present(caller, leaf)
         return self._contexts[caller].wrap_socket(sock)
 
     def connects(self, number: int, caller: ServiceRef) -> bool:

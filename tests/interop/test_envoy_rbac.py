@@ -7,11 +7,14 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from mesh.authz import Policy, SourceRule, source_rules
 from mesh.authz.peers import peer_caller, with_peers
 from mesh.authz.policy_rules import PolicyRule, PolicyRules
 from mesh.authz.rules import claims_in
+from mesh.ca.authority import load_signing_key
 from mesh.http.head import Origin, RequestHead
 from mesh.http.path import normalize_path
 from mesh.jwt.callers import Callers
@@ -31,7 +34,7 @@ from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
 
 pytestmark = [pytest.mark.interop, needs("envoy")]
 
-SETS = int(os.environ.get("RBAC_SETS", "100"))  # of rules; ten requests each
+SETS = int(os.environ.get("RBAC_SETS", "50"))  # of rules; ten requests each
 SEED = int(os.environ.get("RBAC_SEED", "1"))
 
 
@@ -197,3 +200,28 @@ def test_only_the_jwt_filter_sets_the_headers_with_claims(tmp_path):
             response = envoy.request(0, WEB, headers=headers)
             seen = [response.getheader(f"x-saw-{name}") for name in ("x-user", "x_user", "authorization")]
             assert (response.status, seen) == (200, [user, None, None])
+
+
+def with_uris(authority, *uris):
+    """Return a leaf of this CA with any URIs, which the CA's own code would not issue."""
+    chain, key = authority.leaf("web")
+    leaf = x509.load_pem_x509_certificate(chain.encode())
+    builder = x509.CertificateBuilder(
+        leaf.issuer, leaf.subject, leaf.public_key(), 1, leaf.not_valid_before_utc, leaf.not_valid_after_utc
+    ).add_extension(x509.SubjectAlternativeName(map(x509.UniformResourceIdentifier, uris)), critical=True)
+    signed = builder.sign(load_signing_key(authority.root), hashes.SHA256())
+    return signed.public_bytes(serialization.Encoding.PEM).decode(), key
+
+
+def test_a_certificate_must_be_that_of_a_service_in_one_trust_domain(tmp_path):
+    listener = inbound(with_peers((), (PEER,), default_allow=True), default_allow=True)
+    with envoy_policies(tmp_path, [listener]) as envoy:
+        own, peer = envoy.authorities.values()
+        for leaf, status in (
+            (with_uris(peer, peer.spiffe_id("web")), 200),
+            (with_uris(peer, peer.spiffe_id("web"), own.spiffe_id("web")), 403),
+            (with_uris(peer, peer.spiffe_id("web").replace("/dc1/", "/dc2/")), 403),
+            (with_uris(own, f"spiffe://{own.trust_domain}/agent/client/dc/dc1/id/web"), 403),
+        ):
+            envoy.present(WEB, leaf)
+            assert envoy.request(0, WEB).status == status

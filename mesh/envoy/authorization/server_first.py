@@ -18,7 +18,7 @@ from mesh.names import is_certified_name
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 
 SERVER_FIRST_KEY: Final = "envoy_server_first"  # of `Proxy.Config`
-_EARLY_BYTES_MAX: Final = 64 * 1024  # that Envoy reads before it has connected
+DELAYED_CONNECTION: Final[Json] = {"upstream_connect_mode": "ON_DOWNSTREAM_DATA", "max_early_data_bytes": 64 * 1024}
 
 
 def admitted_identities(builder: Builder, config: AuthorizationConfig) -> list[Json]:
@@ -57,9 +57,7 @@ def connection_fields(builder: Builder, config: ListenerConfig) -> Json:
         instead = f"the client must send first; for a server that speaks first, see {SERVER_FIRST_KEY}"
         builder.approximate("an AuthorizationPolicy on a TCP port", instead)
     denies_anonymous = config.tls is None and not _allows(access, deciding_intentions(access.rules).get(WILDCARD))
-    if has_policies or denies_anonymous:
-        return {"upstream_connect_mode": "ON_DOWNSTREAM_DATA", "max_early_data_bytes": _EARLY_BYTES_MAX}
-    return {}
+    return DELAYED_CONNECTION if has_policies or denies_anonymous else {}
 
 
 def _allows(config: AuthorizationConfig, rule: SourceRule | None) -> bool:

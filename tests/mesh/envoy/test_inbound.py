@@ -1,0 +1,67 @@
+"""Which changes reach Envoy's public listener, and so drain its connections. `tests/interop` has its behaviour."""
+
+import pytest
+
+from mesh.authz import SourceRule
+from mesh.envoy.options import Options
+from mesh.envoy.render import render
+from mesh.jwt.rules import TokenRule
+from mesh.model.match import NamedMatch, PathMatch, StringMatch
+from mesh.model.permission import Permission
+from mesh.proxy.sidecar_config import AccessLogConfig, InboundListener
+from tests.support.workers import Authority
+
+CA = Authority()
+LEAF = CA.leaf("api")
+ROLE = Permission("allow", headers=(NamedMatch("x-role", StringMatch("exact", "admin")),))
+
+
+def rendered(protocol="http", *rules, options=None, tokens=(), **fields):
+    inbound = InboundListener("127.0.0.1", 21000, "127.0.0.1", 8080, protocol, rules, tokens=tokens)
+    return render(CA.sidecar("api", inbound=inbound, leaf=LEAF, **fields), options or Options())
+
+
+def policies(resources):
+    return resources.extensions["public_listener/http_rbac"]["typed_config"]["rules"]["policies"]
+
+
+def access_log(resources):
+    (listener,) = resources.listeners.values()
+    return listener["filter_chains"][0]["filters"][-1]["typed_config"]["access_log"][0]
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http"])
+def test_new_rules_change_no_listener_unless_access_was_withdrawn(protocol):
+    rules = SourceRule("web", "allow"), SourceRule("cart", None, (ROLE,))
+    before, after = rendered(protocol), rendered(protocol, *rules, tokens=(TokenRule(issuer="okta"),))
+    assert after.listeners == before.listeners
+    assert after.extensions != before.extensions
+    withdrawn = rendered(protocol, options=Options(revocations={"": 1}))
+    assert withdrawn.listeners != before.listeners
+    assert "--drain-time-s" in str(withdrawn.approximations)
+
+
+@pytest.mark.parametrize("action", ["allow", "deny"])
+def test_a_condition_that_envoy_cannot_test_denies_and_is_reported(action):
+    greek = Permission(action, PathMatch("regex", r"/\p{Greek}+"))
+    rest = (Permission("allow"),) if action == "deny" else ()
+    resources = rendered("http", SourceRule("*", None, (greek, *rest)))
+    assert [{"any": True}] in [one["principals"] for one in policies(resources).values()]
+    assert "Greek" in str(resources.approximations)
+
+
+def test_an_invalid_expression_denies_instead_of_causing_a_nack():
+    resources = rendered("http", SourceRule("web", None, (Permission("allow", PathMatch("regex", "(")),)))
+    assert "web=>api is invalid" in policies(resources)
+
+
+def test_an_access_log_keeps_its_statuses_and_replaces_the_operators_that_envoy_lacks():
+    resources = rendered(access_log=AccessLogConfig("/dev/stdout", "%SOURCE_SERVICE:9%"), logged_statuses=(0, 500, 501))
+    log = access_log(resources)
+    assert log["typed_config"]["log_format"] == {
+        "text_format_source": {"inline_string": "%DOWNSTREAM_PEER_URI_SAN:9%\n"}
+    }
+    runs = [one["and_filter"]["filters"] for one in log["filter"]["or_filter"]["filters"]]
+    bounds = [[one["status_code_filter"]["comparison"]["value"]["default_value"] for one in run] for run in runs]
+    assert bounds == [[0, 0], [500, 501]]
+    assert "SOURCE_SERVICE" in str(resources.approximations)
