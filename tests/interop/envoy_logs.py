@@ -6,15 +6,20 @@ import socket
 import threading
 import time
 
+from msgspec.structs import replace
+
 from agent.dataplane.control import Ack
+from mesh.envoy.builder import Builder
+from mesh.envoy.options import Options
+from mesh.envoy.telemetry import logging_fields
 from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, OutboundListener, TargetConfig, WorkerConfig
+from mesh.proxyconfig.listener import listener_config
 from mesh.traffic.route import RouteTable
 from tests.support.envoy_peer import HTTP, LIMIT_S, endpoint, running
 from tests.support.loopback import free_ports, loopback_address
 from tests.support.socket_peers import TIMEOUT_S, Peer
 from tests.support.workers import Authority, WorkerProcess
 
-_FILE = "type.googleapis.com/envoy.extensions.access_loggers.file.v3.FileAccessLog"
 _HTTP = f"{HTTP}.network.http_connection_manager.v3.HttpConnectionManager"
 
 
@@ -60,7 +65,7 @@ class Way:
         assignment = {"cluster_name": name, "endpoints": endpoints}
         return {"name": name, "type": "STATIC", "load_assignment": assignment, **self.cluster}
 
-    def envoys_listener(self, name, port, log):
+    def envoys_listener(self, name, port, logging):
         before, kind, config = self.filters, "tcp_proxy", {"@type": f"{HTTP}.network.tcp_proxy.v3.TcpProxy"}
         if self.http:
             routes = self.route
@@ -72,7 +77,7 @@ class Way:
             config = {"@type": _HTTP, "route_config": {"virtual_hosts": hosts}, "http_filters": [*self.filters, router]}
         else:
             config["cluster"] = name
-        config |= {"stat_prefix": name, "access_log": [log]}
+        config |= {"stat_prefix": name, **logging}
         chain = {"filters": [*before, {"name": f"envoy.filters.network.{kind}", "typed_config": config}]}
         return {"name": name, **endpoint(port), "filter_chains": [chain]}
 
@@ -94,12 +99,13 @@ def both_logs(directory, ways, operators):
     addresses, resources, sidecars, authority = {}, {"listeners": [], "clusters": []}, [], Authority()
     leaf = authority.leaf("web")
     for (name, way), port, own_port in zip(ways.items(), ports, own_ports, strict=True):
-        log = {"@type": _FILE, "path": str(directory / f"{name}.theirs"), "log_format": {"json_format": layout}}
-        resources["listeners"].append(way.envoys_listener(name, port, {"name": "file", "typed_config": log}))
         resources["clusters"].append(way.envoys_cluster(name))
         own_log = AccessLogConfig(str(directory / f"{name}.ours"), json_format=json.dumps(layout))
         outbound = [way.our_listener(name, address, own_port)]
         sidecars.append(authority.sidecar("web", proxy_id=name, outbound=outbound, access_log=own_log, leaf=leaf))
+        theirs = replace(sidecars[-1], access_log=replace(own_log, path=str(directory / f"{name}.theirs")))
+        logging = logging_fields(Builder(theirs, Options()), listener_config(theirs, outbound[0]))
+        resources["listeners"].append(way.envoys_listener(name, port, logging))
         addresses[name] = (("127.0.0.1", port), (address, own_port))
 
     def ask(name, client):

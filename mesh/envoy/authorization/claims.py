@@ -41,8 +41,11 @@ def claim_values(provider: str, path: tuple[str, ...], kind: str, text: str, *, 
     if not provider and path in _SPACED_CLAIMS and text and not any(one.isspace() for one in text):
         strings = [regex(rf"(?s)(?:.*\s)?{around(kind, literal(text))}(?:\s.*)?")]
     values: list[Json] = [{"string_match": one} for one in strings]
-    is_like = {"exact": str.__eq__, "prefix": str.startswith, "suffix": str.endswith}[kind]
-    values += [{"bool_match": word == "true"} for word in ("true", "false") if is_like(word, text)]
+    values += [
+        {"bool_match": word == "true"}
+        for word in ("true", "false")
+        if re.fullmatch(around(kind, re.escape(text)), word)
+    ]
     if kind == "exact":
         values += [{"double_match": {"exact": float(text)}}] if _NUMBER.fullmatch(text) else []
     elif not text or (broad and _PART_OF_NUMBER.fullmatch(text)):
