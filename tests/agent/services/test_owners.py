@@ -1,0 +1,196 @@
+"""The owners of proxies, and the division of a configuration between them."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from agent.definitions import service_definition
+from agent.services.local_state import LocalState
+from agent.services.owners import ProxyOwners
+from agent.sidecars.divided import DividedPlane
+from agent.sidecars.external import ExternalProxies
+from agent.system.runtime import Runtime
+from mesh.acl.rights import ALL_RIGHTS
+from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from tests.support.acl_states import rights
+from tests.support.managed_sidecars import Worker
+
+WEB = "web-sidecar-proxy"
+NOMAD = {"Meta": {"external-source": "nomad"}}
+
+
+def meshed(name="web", *, config=None, upstream_port=0, **fields):
+    upstreams = [{"DestinationName": "db", "LocalBindPort": upstream_port}] if upstream_port else []
+    sidecar = {"Proxy": {"Config": config or {}, "Upstreams": upstreams}}
+    return service_definition({"Name": name, "Connect": {"SidecarService": sidecar}, **fields})
+
+
+class Started:
+    """The parts of an agent that know about owners."""
+
+    def __init__(self, data_dir):
+        self.state = LocalState("node-1", Runtime(seed=1), data_dir=data_dir)
+        self.owners = ProxyOwners(self.state, data_dir)
+        self.external = ExternalProxies(self.owners)
+        self.worker = Worker()
+        self.plane = DividedPlane(
+            self.worker, self.external, self.state, with_defaults=lambda one: one, serves=lambda _one: True
+        )
+
+    async def assign(self, owner, proxy_id=WEB, caller=ALL_RIGHTS, token=""):
+        return await self.owners.assign(proxy_id, owner, caller, token)
+
+    async def configure(self, *names, **changes):
+        """Send the sidecars of these services, and return the proxy IDs that the workers and Envoy then have."""
+        sidecars = [SidecarConfig(f"{name}-sidecar-proxy", name, "dc1", "x.consul", "", "", "", ()) for name in names]
+        await self.plane.configure(WorkerConfig(0, tuple(replace(one, **changes) for one in sidecars)))
+        served = self.worker.configs[-1].sidecars if self.worker.configs else ()
+        return [one.proxy_id for one in served], list(self.external.ids)
+
+
+async def started(data_dir=None, *configured):
+    agent = Started(data_dir)
+    await agent.state.restore()
+    for definition in configured:
+        await agent.state.add_service(definition, source="config")
+    await agent.owners.restore()
+    return agent
+
+
+@pytest.fixture(autouse=True)
+def _without_certificates(monkeypatch):
+    monkeypatch.setattr("tests.support.managed_sidecars.check", lambda _config: None)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_external"),
+    [
+        ({}, False),
+        ({"config": {"owner": "external"}}, True),
+        ({"config": {"owner": "external", "network_namespace": "box"}}, True),
+        (NOMAD, True),
+        ({"ID": "_nomad-task-1-group-web-web-8080"}, True),
+        ({**NOMAD, "config": {"owner": "worker"}}, False),
+    ],
+)
+async def test_a_registration_specifies_or_implies_its_owner_also_after_a_restart(tmp_path, fields, is_external):
+    agent, definition = await started(tmp_path), meshed(**fields)
+    await agent.state.add_service(definition)
+    for one in (agent, await started(tmp_path)):
+        assert one.owners.is_external(definition.sidecar.service.service_id) == is_external
+        assert not one.owners.is_external(definition.service.service_id)
+
+
+def test_an_unknown_owner_is_rejected():
+    with pytest.raises(InvalidRequest, match=r"Config.owner 'envoy': use worker or external"):
+        meshed(config={"owner": "envoy"})
+
+
+async def test_nomads_jobs_may_use_the_same_ports_but_other_external_proxies_may_not():
+    state = (await started()).state
+
+    async def register(name, **fields):
+        await state.add_service(meshed(name, upstream_port=9191, **fields), rights=rights(f"service:write:{name}*"))
+
+    await register("shop", **NOMAD)
+    await register("billing", **NOMAD)
+    await register("web")
+    with pytest.raises(PermissionDenied):
+        await register("api", config={"owner": "external"})
+
+
+async def test_a_takeover_survives_a_restart_and_a_repeated_registration(tmp_path):
+    agent = await started(tmp_path, meshed())
+    assert [await agent.assign("external"), await agent.assign("external")] == [True, False]
+    agent = await started(tmp_path, meshed())
+    await agent.state.add_service(meshed(upstream_port=9191), source="config")
+    assert agent.owners.is_external(WEB)
+    assert not agent.plane.fresh  # Envoy may be serving, so it must not get a partial configuration
+    assert await agent.assign("worker")
+    assert not (await started(tmp_path, meshed())).owners.is_external(WEB)
+
+
+async def test_a_takeover_ends_with_its_registration(tmp_path, nursery):
+    agent = await started(tmp_path, meshed())
+    nursery.start_soon(agent.owners.run)
+    await agent.assign("external")
+    await agent.state.remove_service("web")
+    await agent.state.add_service(meshed())
+    assert not agent.owners.is_external(WEB)
+    with trio.fail_after(60):
+        while await trio.Path(tmp_path / "takeovers.json").exists():
+            pass
+
+
+async def test_a_takeover_does_not_pass_to_another_service_with_the_same_id(tmp_path):
+    await (await started(tmp_path, meshed())).assign("external")
+    assert not (await started(tmp_path, meshed("api", ID="web"))).owners.is_external(WEB)
+
+
+async def test_only_a_proxy_that_was_taken_over_can_be_given_back():
+    agent = await started(None, meshed(**NOMAD))
+    with pytest.raises(InvalidRequest, match="external by its registration"):
+        await agent.assign("worker")
+    with pytest.raises(InvalidRequest, match="neither a sidecar nor a gateway"):
+        await agent.assign("external", "web")
+    with pytest.raises(NotFound):
+        await agent.assign("external", "nobody")
+
+
+async def test_a_takeover_needs_write_on_the_sidecars_service():
+    agent = await started(None, meshed())
+    with pytest.raises(PermissionDenied):
+        await agent.assign("external", caller=rights("service:read:*", f"service:write:{WEB}"))
+    assert await agent.assign("external", caller=rights("service:write:web"), token="another")
+
+
+@pytest.mark.parametrize(
+    "definition", [meshed(Meta={"namespace": "shop"}), service_definition({"Name": "web", "Kind": "api-gateway"})]
+)
+async def test_keys_that_another_token_obtained_cannot_be_taken_over(definition):
+    agent, own = await started(), rights("service:write:web*")
+    await agent.state.add_service(definition, token="first")
+    proxy_id = (definition.sidecar or definition).service.service_id
+    with pytest.raises(PermissionDenied, match="the token that registered it"):
+        await agent.assign("external", proxy_id, own, "second")
+    assert await agent.assign("external", proxy_id, own, "first")
+
+
+async def test_a_proxy_moves_between_its_owners():
+    agent, moves = await started(None, meshed(), meshed("api")), []
+    agent.plane.subscribe(lambda: moves.append(agent.owners.is_external(WEB)))
+    await agent.assign("external")
+    assert await agent.configure("web", "api") == (["api-sidecar-proxy"], [WEB])
+    await agent.assign("worker")
+    assert await agent.configure("web", "api") == ([WEB, "api-sidecar-proxy"], [])
+    assert moves == [True, False]
+
+
+async def test_a_deregistered_external_proxy_drains_without_ever_reaching_a_worker():
+    agent = await started(None, meshed(**NOMAD), meshed("api", **NOMAD))
+    assert await agent.configure("web") == ([], [WEB])
+    await agent.state.remove_service("web")
+    await agent.state.remove_service("api")
+    assert await agent.configure("web", "api") == ([], [WEB])
+    assert await agent.configure() == ([], [])
+    assert agent.worker.attempts == 0
+
+
+async def test_envoy_is_configured_while_the_workers_are_down_but_not_when_they_reject_the_configuration():
+    agent = await started(None, meshed(**NOMAD), meshed("api"))
+    agent.worker.unreachable = True
+    with pytest.raises(Unreachable):
+        await agent.configure("web", "api", locality="first")
+    agent.worker.unreachable, agent.worker.refuses = False, lambda _config: "no"
+    with pytest.raises(Refused):
+        await agent.configure("web", "api", locality="second")
+    assert agent.external.get(WEB).sidecar.locality == "first"
+
+
+async def test_a_changed_override_is_published_without_a_new_configuration():
+    agent = await started(None, meshed(**NOMAD))
+    await agent.configure("web")
+    await agent.state.add_service(meshed(config={"envoy_local_cluster_json": "{}"}, **NOMAD))
+    agent.plane.refresh()
+    assert agent.external.get(WEB).proxy.config == {"envoy_local_cluster_json": "{}"}
