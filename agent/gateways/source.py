@@ -17,7 +17,7 @@ from agent.gossip.servers import ServerList
 from agent.jwks.key_sets import KeySets
 from agent.services.local_state import LocalState
 from agent.sidecars.certificates import SidecarCertificates
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import MESH_SERVICES, calls_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS

@@ -28,7 +28,7 @@ from agent.services.owners import ProxyOwners
 from agent.services.synchronizer import Synchronizer
 from agent.sidecars import HostFacts, Problem, SidecarManager
 from agent.sidecars.divided import DividedPlane
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.tracing import tracing_from_environment
 from agent.state.backends.asking import Datacenter

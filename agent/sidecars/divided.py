@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from agent.sidecars.data_plane import DataPlane
-from agent.sidecars.external import ExternalProxies, ExternalProxy
+from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy
 from agent.sidecars.registrations import LocalServices
 from mesh.errors import Unreachable
 from mesh.model.catalog import Proxy, Service

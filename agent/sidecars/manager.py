@@ -25,7 +25,7 @@ from agent.sidecars.chains import Outdated
 from agent.sidecars.data_plane import DataPlane
 from agent.sidecars.delivery import Delivery
 from agent.sidecars.departures import Departures
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, registered_sidecar

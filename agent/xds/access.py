@@ -12,7 +12,7 @@ import trio
 
 from agent.credentials.store import Credentials
 from agent.services.local_state import LocalState
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.state.open_requests import Grant, OpenRequests
 from agent.xds.grpc import Call, GrpcError, Status
 from mesh.acl.identities import require_namespace

@@ -6,7 +6,7 @@ from typing import Final
 import trio
 
 from agent.services.local_state import LocalState
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.system.gate import WAKE_UPS
 from agent.xds.access import Access
 from agent.xds.encoding import encode_response, printable, request_of

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from agent.sidecars.external import ExternalProxies, ExternalProxy, ExternalStatus
+from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy, ExternalStatus
 from agent.xds.encoding import NOUNS, Encoder, printable
 from agent.xds.records import ProxyRecords
 from mesh.envoy.options import options_for

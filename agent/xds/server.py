@@ -10,7 +10,7 @@ import trio
 from agent.credentials.store import Credentials
 from agent.logs.repeats import RepeatedLog
 from agent.services.local_state import LocalState
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.state.open_requests import OpenRequests
 from agent.workers.external_traffic import ExternalTraffic
 from agent.xds import access_logs

@@ -18,6 +18,7 @@ from mesh.acl.rights import Access, Rights
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition
+from mesh.model.owners import registered_owner
 from mesh.model.reserved import is_server_service
 from mesh.model.workload_identity import declared_identity
 from mesh.names import fold
@@ -423,9 +424,13 @@ class Tenants:
         return application.owner
 
     def network_namespace(self, key: str) -> str:
-        """Return the network namespace of a sidecar, or that of an application's own sidecar, or "" for the agent's."""
+        """Return the network namespace of a sidecar, or that of an application's own sidecar, or "" for the agent's.
+
+        The agent does not enter the namespace of an external proxy.
+        """
         sidecars = (one for one in sorted(self._sidecars.get(key, ())) if not self.foreign_destination(one))
-        proxies = (self._tenants[one].service.proxy for one in (key, *sidecars) if one in self._tenants)
+        services = (self._tenants[one].service for one in (key, *sidecars) if one in self._tenants)
+        proxies = (service.proxy for service in services if registered_owner(service) == "worker")
         return next((proxy.network_namespace for proxy in proxies if proxy is not None), "")
 
     def shared_ports(self, key: str) -> list[tuple[int, str]]:

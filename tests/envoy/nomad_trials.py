@@ -11,7 +11,7 @@ from tests.support.needs import needs
 
 pytestmark = [pytest.mark.e2e, needs("ip", "iptables", "jq", "nomad", "envoy", as_root=True)]
 
-CALL = "nomad alloc exec -i=false -job -group {} -task app shop curl -sS -m 5 127.0.0.1:9191"
+CALL_WEB = "nomad alloc exec -i=false -job -group api -task app shop curl -sS -m 5 127.0.0.1:9191"
 
 
 @pytest.fixture(scope="module")
@@ -47,14 +47,15 @@ def test_the_host_has_no_port_of_the_job_and_no_worker(shell):
 
 def test_each_service_has_logged_in_and_has_a_token_for_its_own_name(shell):
     tokens = [one for one in get(shell, "/v1/acl/tokens") if one.get("AuthMethod") == "nomad-workloads"]
-    assert sorted(identity["ServiceName"] for one in tokens for identity in one["ServiceIdentities"]) == ["api", "web"]
+    names = {tuple(identity["ServiceName"] for identity in one["ServiceIdentities"]) for one in tokens}
+    assert names == {("api",), ("web",)}
 
 
-def test_the_denied_call_is_denied_by_its_intention(shell):
-    rbac = "nomad alloc exec -i=false -job -group web -task app shop curl -s '127.0.0.2:19001/stats?filter=rbac.denied'"
-    shell.follow(Command(DEFAULT_HOST, f"{CALL.format('api')}; {rbac} | grep -v ': 0$'", expected=["...denied: ..."]))
+def test_the_denied_call_depends_only_on_its_intention(shell):
     shell.require("mesh intention create api web")
-    shell.follow(Command(DEFAULT_HOST, CALL.format("api"), expected=["This is web"]))
+    shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["This is web"]))
+    shell.require("mesh intention delete api web")
+    shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["curl: (5..."]))
 
 
 def test_both_envoys_accept_their_configuration(shell):

@@ -7,7 +7,7 @@ from typing import Literal, Never, Protocol, TypedDict
 from agent.api.local import endpoint_shapes
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
 from agent.http.request import NOT_FOUND, Answer, ApiRequest, ApiResponse, Route, json_response, text_response
-from agent.sidecars.external import ExternalProxies, ExternalStatus
+from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
 from mesh.errors import Unreachable
 from mesh.proxy.description import Description

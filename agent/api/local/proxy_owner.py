@@ -1,7 +1,7 @@
 """/v1/agent/proxy/owner: moves a proxy between the workers and an external process. Not in Consul."""
 
 from collections.abc import Sequence
-from typing import TypedDict, cast
+from typing import TypedDict
 
 import trio
 
@@ -9,7 +9,7 @@ from agent.host.host import Host
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, json_response
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
-from mesh.model.owners import OWNERS, Owner
+from mesh.model.owners import OWNERS
 
 MOVE_TIMEOUT_S = 5.0  # without a leader, the proxy has no configuration yet and moves later
 _FIELDS = ("Owner",)
@@ -46,7 +46,7 @@ class ProxyOwnerApi:
         if owner not in OWNERS:
             raise InvalidRequest(f"Invalid Owner {owner!r}: use {' or '.join(OWNERS)}")
         proxy_id = request.captures["id"]
-        is_changed = await self._host.owners.assign(proxy_id, cast(Owner, owner), request.rights, request.token)
+        is_changed = await self._host.owners.assign(proxy_id, owner, request.rights, request.token)
         service = self._host.state.service(proxy_id)
         if service is not None:
             with trio.move_on_after(MOVE_TIMEOUT_S):

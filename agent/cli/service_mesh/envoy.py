@@ -33,6 +33,7 @@ from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND
 
 Flags = dict[str, Any]  # by the name of the parameter
 
+DRAIN_TIME_S = 45  # as in Istio; with Envoy's default, a denied caller keeps its connections for ten minutes
 _PORT = click.IntRange(1, 65535)
 _KINDS = {name: kind for kind in GATEWAY_KINDS for name in (kind.removesuffix("-gateway"), kind)}
 _NO_EFFECT = "No effect. Accepted for Consul's scripts."
@@ -127,7 +128,7 @@ def envoy(*, envoy_arguments: tuple[str, ...], only_prints: bool, release: bool,
         proxy = read_proxy(api, proxy_id, kind)
     arguments, config = _arguments(api, flags, proxy, may_ask=not is_offline), _config(api, flags, proxy)
     text = _bootstrap(api, arguments, config)
-    if program and not _restarts_hot(envoy_arguments):
+    if program and not _has(envoy_arguments, "--restart-epoch"):
         require_free(arguments.admin)
     if definition is not None:
         register_gateway(api, definition)
@@ -241,8 +242,8 @@ def _bootstrap(api: Api, arguments: BootstrapArguments, config: dict[str, object
         api.fail(f"cannot configure Envoy for {arguments.proxy_id}: {error}")
 
 
-def _restarts_hot(arguments: Sequence[str]) -> bool:
-    return any(one.partition("=")[0] == "--restart-epoch" for one in arguments)
+def _has(arguments: Sequence[str], *options: str) -> bool:
+    return any(one.partition("=")[0] in options for one in arguments)
 
 
 def _execute(api: Api, program: str, text: str, arguments: Sequence[str]) -> NoReturn:
@@ -252,7 +253,9 @@ def _execute(api: Api, program: str, text: str, arguments: Sequence[str]) -> NoR
         file.flush()
         os.set_inheritable(file.fileno(), True)  # noqa: FBT003 - positional only
         command = [program, "--config-path", f"/dev/fd/{file.fileno()}", *arguments]
-        if not _restarts_hot(arguments) and "--disable-hot-restart" not in arguments:
+        if not _has(arguments, "--drain-time-s"):
+            command += ("--drain-time-s", str(DRAIN_TIME_S))
+        if not _has(arguments, "--restart-epoch", "--disable-hot-restart"):
             command.append("--disable-hot-restart")  # otherwise a host can run only one Envoy
         sys.stderr.flush()
         try:

@@ -8,7 +8,7 @@ from agent.definitions import service_definition
 from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
 from agent.sidecars.divided import DividedPlane
-from agent.sidecars.external import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS
 from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
@@ -80,6 +80,11 @@ async def test_a_registration_specifies_or_implies_its_owner_also_after_a_restar
     for one in (agent, await started(tmp_path)):
         assert one.owners.is_external(definition.sidecar.service.service_id) == is_external
         assert not one.owners.is_external(definition.service.service_id)
+
+
+async def test_checks_run_outside_the_namespace_of_an_external_proxy():
+    agent = await started(None, meshed(config={"owner": "external", "network_namespace": "box"}))
+    assert [agent.state.tenants.network_namespace(key) for key in ("web", WEB)] == ["", ""]
 
 
 def test_an_unknown_owner_is_rejected():
