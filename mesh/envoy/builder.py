@@ -40,6 +40,7 @@ class Builder:
             tuple(sorted(self._approximations)),
             self.endpoint_inputs,
             self.targets,
+            (self.sidecar, self.options),
         )
 
 

@@ -21,9 +21,11 @@ from mesh.proxy.port_selection import alpn_protocols
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION, EndpointConfig, TargetConfig
 from mesh.proxyconfig.exposed import is_exposed
 from mesh.proxyconfig.listener import NO_TARGET, ListenerConfig
+from mesh.traffic.policy import LoadBalancing
 from mesh.traffic.ports import without_port
 
 CLOSED: Final = "closed"  # the cluster without endpoints, to which a TCP proxy sends the connections that it must close
+GRPC_PREFIX: Final = "grpc~"
 HEADERS_MAX: Final = 1000  # of a message; Envoy's default is 100, and the built-in proxy limits only their size
 _HTTP_OPTIONS: Final = "upstreams.http.v3.HttpProtocolOptions"
 # Envoy's defaults of 256 MiB would let one slow reader hold that much memory.
@@ -62,7 +64,7 @@ def add_destinations(builder: Builder, config: ListenerConfig) -> dict[str, Dest
             continue
         cluster = grpc_cluster = _add(builder, _cluster_name(builder, target, config), target, config, use)
         if target.plain and target.http2 == "never":
-            grpc_cluster = _add(builder, f"grpc~{cluster}", target, config, use._replace(is_grpc=True))
+            grpc_cluster = _add(builder, GRPC_PREFIX + cluster, target, config, use._replace(is_grpc=True))
         found[target.name] = Destination(target, cluster, grpc_cluster)
     return found
 
@@ -139,7 +141,7 @@ def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerCo
 
 def _discovery(builder: Builder, name: str, target: TargetConfig, config: ListenerConfig) -> Json:
     """Return the cluster's fields that find and choose endpoints."""
-    endpoints, dynamic = select(target.endpoints, target.subset), target.dynamic
+    endpoints, dynamic = target.endpoints, target.dynamic
     if _is_passthrough(target, config):
         return {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"}
     if target.tls is not None and not is_usable(target.tls):
@@ -154,9 +156,9 @@ def _discovery(builder: Builder, name: str, target: TargetConfig, config: Listen
         return {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED", "original_dst_lb_config": port}
     elif dynamic is not None:
         builder.approximate(f"resolving the hosts of {dynamic.host} for each call", "calls to them fail")
-    inputs = endpoints, target.load_balancing, config.router.locality, _host_name(target)
+    inputs = assignment_inputs(target, endpoints, config.router.locality)
     fields = load_balancer(builder, target)
-    if not all(_is_ip_address(one.address) for one in endpoints):
+    if _has_host_name(endpoints):
         kind = {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", "wait_for_warm_on_init": False}
         return {**fields, **kind, "load_assignment": load_assignment(name, *inputs)}
     if config.router.to_application or _has_repeated_address(endpoints):
@@ -165,6 +167,25 @@ def _discovery(builder: Builder, name: str, target: TargetConfig, config: Listen
     builder.endpoints[name] = builder.former.endpoints[name] if is_same else load_assignment(name, *inputs)
     builder.endpoint_inputs[name] = inputs
     return {**fields, "type": "EDS", "eds_cluster_config": {"eds_config": ADS}}
+
+
+def assignment_inputs(
+    target: TargetConfig, endpoints: Sequence[EndpointConfig], locality: str
+) -> tuple[Sequence[EndpointConfig], LoadBalancing, str, str | None]:
+    """Return the arguments of `load_assignment` after the name."""
+    return select(endpoints, target.subset), target.load_balancing, locality, _host_name(target)
+
+
+def needs_only_eds(old: TargetConfig, new: TargetConfig) -> bool:
+    """Return whether two targets that differ only in their endpoints have the same clusters and routes."""
+    if old.dynamic is not None or old.tls is not None or old.unavailable_status != 503:
+        return False
+    is_inline = (_has_host_name(one.endpoints) or _has_repeated_address(one.endpoints) for one in (old, new))
+    return _host_name(old) == _host_name(new) and not (is_exposed(old) or is_exposed(new) or any(is_inline))
+
+
+def _has_host_name(endpoints: Sequence[EndpointConfig]) -> bool:
+    return not all(_is_ip_address(one.address) for one in endpoints)
 
 
 def _keeps_address(target: TargetConfig) -> bool:

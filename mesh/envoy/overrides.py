@@ -8,7 +8,7 @@ from typing import Final
 
 from mesh.envoy.authorization.server_first import DELAYED_CONNECTION
 from mesh.envoy.builder import Builder
-from mesh.envoy.clusters import add_cluster
+from mesh.envoy.clusters import GRPC_PREFIX, add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import PUBLIC_LISTENER
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
@@ -125,7 +125,8 @@ def _override_cluster(builder: Builder, config: Mapping[str, object], key: str, 
     tls = {field: generated[field] for field in ("transport_socket", "transport_socket_matches") if field in generated}
     if tls:
         given.pop("transport_socket_matches", None)
-    builder.clusters[name] = {**given, **tls, "name": name}
+    for one in builder.clusters.keys() & {name, GRPC_PREFIX + name}:
+        builder.clusters[one] = {**given, **tls, "name": one}
     own = given.get("name")
     if isinstance(own, str) and own and own not in builder.clusters:  # an overridden listener may refer to this name
         builder.clusters[own] = {**given, **tls}

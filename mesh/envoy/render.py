@@ -1,6 +1,7 @@
 """Rendering of one proxy's xDS resources. The same configuration always gives the same resources."""
 
 from mesh.envoy.builder import Builder
+from mesh.envoy.endpoint_changes import with_new_endpoints
 from mesh.envoy.inbound import add_inbound
 from mesh.envoy.options import Options
 from mesh.envoy.outbound import add_upstream
@@ -12,6 +13,8 @@ from mesh.proxy.sidecar_config import SidecarConfig
 
 def render(sidecar: SidecarConfig, options: Options, former: Resources | None = None) -> Resources:
     """Return a proxy's resources. Those that `former` has too are the same objects."""
+    if former is not None and (patched := with_new_endpoints(former, sidecar, options)) is not None:
+        return patched
     builder = Builder(sidecar, options, former)
     if sidecar.inbound is not None:
         add_inbound(builder, sidecar.inbound)

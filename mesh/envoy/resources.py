@@ -5,7 +5,8 @@ from typing import Any, Final
 
 import msgspec
 
-from mesh.proxy.sidecar_config import TargetConfig
+from mesh.envoy.options import Options
+from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
 
 Json = dict[str, Any]
 
@@ -43,6 +44,7 @@ class Resources(msgspec.Struct, frozen=True):
     approximations: tuple[Approximation, ...] = ()
     endpoint_inputs: dict[str, object] = {}  # the values that `endpoints` were rendered from, for the next render
     targets: dict[str, TargetConfig] = {}  # by the name of their cluster, which Envoy's access logs report
+    source: tuple[SidecarConfig, Options] | None = None  # the arguments of `render`
 
     @property
     def by_type(self) -> Mapping[str, Mapping[str, Json]]:

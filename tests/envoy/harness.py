@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -14,6 +15,8 @@ from tests.support.processes import AgentProcess, wait_until
 GRPC_PORT = 8502
 SETTINGS = {"ports": {"grpc": GRPC_PORT}}  # for agents without -dev
 SIDES = ("caller", "both", "callee")  # that Envoy runs; in this order, each Envoy starts once
+# Routes are the caller's matter, and their many tests take long. ENVOY_ALL_SIDES=1 repeats them on every side.
+ROUTE_SIDES = SIDES if os.environ.get("ENVOY_ALL_SIDES") else ("both",)
 READY_S = 60.0
 
 Instance = tuple[AgentProcess, str]  # a service ID on an agent

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
 from mesh.envoy.options import Options
+from mesh.model.claims import claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import (
     EndpointConfig,
@@ -45,6 +46,7 @@ from mesh.traffic.route import (
 from mesh.traffic.tcp_route import TcpRule
 from tests.support.envoy_static import serving
 from tests.support.external_servers import ExternalCa, ExternalServer
+from tests.support.http2_peers import connect
 from tests.support.loopback import free_ports, loopback_address
 from tests.support.processes import wait_until
 from tests.support.socket_peers import TIMEOUT_S, Peer
@@ -63,8 +65,11 @@ PORTS = {"local": 21001, "west": 21002, "forged": 21003, "dead": 21004}  # of th
 ECHO = WeightedTarget("a")
 
 
-def callee(authority, name, app):
+def callee(authority, name, app, admin=None):
     own = InboundListener(HOST, PORTS[name], app.address, app.port, "http", default_allow=True)
+    if admin is not None:
+        other = replace(own, local_address=admin.address, local_port=admin.port, is_default_port=False)
+        own = replace(own, port_name="main", other_ports=(replace(other, port_name="admin"),))
     trusted = () if authority is HERE else (TrustBundle(HERE.trust_domain, "dc1", (HERE.root.root_cert_pem,)),)
     return authority.sidecar("api", inbound=own, proxy_id=name, remote_bundles=trusted)
 
@@ -107,12 +112,18 @@ def listeners(servers):
         "http2": "upgrade",
     }
     conditions = (
+        RouteMatch(headers=(NamedMatch(claim_name("", "group"), StringMatch("exact", "ops")),)),
+        RouteMatch(
+            PathMatch("exact", "/anonymous"), (NamedMatch(claim_name("okta"), StringMatch("present", invert=True)),)
+        ),
         RouteMatch(authorities=(StringMatch("suffix", ".Shop"),)),
         RouteMatch(PathMatch("exact", "/query"), query=(NamedMatch("v", StringMatch("exact", "1", invert=True)),)),
     )
     weighted = LoadBalancing("round_robin", locality="weighted", locality_weights=(("r/b", 1),))
     fields = {
         "local": {"target": meshed("local")},
+        "port": {"target": meshed("local", port_name="admin")},
+        "port over HTTP/2": {"target": meshed("local", port_name="admin", http2="always")},
         "tuned": {"target": meshed("local", **tuned)},
         "another identity": {"target": replace(meshed("local"), expected_spiffe_ids=(HERE.spiffe_id("db"),))},
         "no identity": {"target": replace(meshed("local"), expected_spiffe_ids=())},
@@ -183,7 +194,7 @@ def world(tmp_path_factory):
         worker = stack.enter_context(contextlib.closing(WorkerProcess(folder)))
         forged = replace(callee(FORGER, "forged", servers["b"]), remote_bundles=())
         forged = replace(forged, trust_roots_pem=(HERE.root.root_cert_pem, FORGER.root.root_cert_pem))
-        callees = callee(HERE, "local", servers["a"]), callee(WEST, "west", servers["b"]), forged
+        callees = callee(HERE, "local", servers["a"], servers["b"]), callee(WEST, "west", servers["b"]), forged
         assert worker.configure(WorkerConfig(1, callees)) == Ack(1)
         fields = listeners(servers)
         ports = dict(zip(fields, free_ports(len(fields)), strict=True))
@@ -199,7 +210,16 @@ def world(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("name", "server"),
-    [("local", "a"), ("tuned", "a"), ("near", "a"), ("weighted", "b"), ("overridden", "b"), ("tcp routes", "b")],
+    [
+        ("local", "a"),
+        ("port", "b"),
+        ("port over HTTP/2", "b"),
+        ("tuned", "a"),
+        ("near", "a"),
+        ("weighted", "b"),
+        ("overridden", "b"),
+        ("tcp routes", "b"),
+    ],
 )
 def test_requests_reach_the_expected_server(world, name, server):
     assert world.reached(name) == {server}
@@ -240,6 +260,16 @@ def test_conditions_that_envoy_lacks_are_rendered_as_patterns(world):
     assert [world.get("routes", host=one)[0] for one in ("a.shop", "A.SHOP:80", "a.shopping")] == [418, 418, 200]
     paths = ("/query", "/query?v=12", "/query?w=2&v=1")
     assert [world.get("routes", one)[0] for one in paths] == [418, 418, 200]
+
+
+def test_a_request_without_a_jwt_matches_only_inverted_conditions_on_claims(world):
+    assert [world.get("routes", one)[0] for one in ("/", "/anonymous")] == [200, 418]
+
+
+@pytest.mark.parametrize(("name", "server"), [("local", "a"), ("port", "b")])
+def test_an_http2_client_reaches_an_http1_application(world, name, server):
+    with contextlib.closing(connect("127.0.0.1", world.ports[name])) as client:
+        assert json.loads(client.answer(client.ask()).body)["server"] == server
 
 
 def test_retries_follow_the_route_and_the_applications_headers(world):

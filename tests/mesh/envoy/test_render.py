@@ -1,6 +1,7 @@
 """The names, the sharing and the overrides of the resources for Envoy. `tests/envoy` tries them with traffic."""
 
 import json
+import random
 
 import pytest
 from msgspec.structs import replace
@@ -84,6 +85,18 @@ def test_upstreams_share_a_cluster_only_if_their_settings_are_equal():
 def test_a_new_endpoint_changes_only_its_clusters_endpoints():
     before, after = (sidecar(target("api", *some), target("db"), inbound=INBOUND) for some in (["10.1.0.1"], ["::2"]))
     assert changed(before, after) == {"ClusterLoadAssignment": [name_of("api")]}
+
+
+def test_rendering_from_former_resources_gives_the_same_result_as_without():
+    rng, former = random.Random(1), None
+    choices = (["10.1.0.1"], ["10.1.0.1", "10.1.0.2"], ["10.1.0.3"], ["10.1.0.1"] * 2, ["db.example.test"])
+    targets = [target("api"), target("api"), target("db"), target("web", unavailable_status=500)]
+    for _ in range(150):
+        endpoints = target("any", *rng.choice(choices)).endpoints if rng.random() < 0.9 else ()
+        for at in rng.sample(range(len(targets)), rng.choice((1, 2))):
+            targets[at] = replace(targets[at], endpoints=endpoints)
+        former = render(sidecar(*targets), Options(), former)
+        assert former == render(sidecar(*targets), Options())
 
 
 def test_a_ca_rotation_changes_only_secrets():
