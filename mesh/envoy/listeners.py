@@ -42,9 +42,7 @@ def stat_prefix(config: ListenerConfig) -> str:
     stats = config.stats
     if stats.direction == "inbound":
         return PUBLIC_LISTENER
-    target = config.router.target
-    service = (target.service or stats.upstream).replace(".", "_")
-    return f"upstream.{service}.default.default.{target.datacenter or stats.datacenter}"
+    return f"upstream.{stats.upstream.replace('.', '_')}.default.default.{stats.datacenter}"
 
 
 def connection_limit(config: ListenerConfig) -> Json:

@@ -21,6 +21,7 @@ class Options(msgspec.Struct, frozen=True):
     directory: dict[str, str] = {}
     log_key: str = ""  # the secret with which Envoy sends its access logs to the agent; empty: it sends none
     revocations: dict[str, int] = {}  # how often access to each port was withdrawn, by the port's name
+    upstreams: dict[int, tuple[str, str]] = {}  # the declared service and datacenter, by the upstream's local port
 
 
 def options_for(proxy: Proxy, shared: WorkerConfig) -> Options:
@@ -34,6 +35,7 @@ def options_for(proxy: Proxy, shared: WorkerConfig) -> Options:
         shared.trace_form,
         shared.trace_follows_callers,
         shared.directory,
+        upstreams={one.local_bind_port: (one.destination_name, one.datacenter) for one in proxy.upstreams},
     )
 
 

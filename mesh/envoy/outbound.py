@@ -26,10 +26,10 @@ _DENY_ALL = RouteTable((VirtualHost((Rule(DirectResponse(DENIED_STATUS), name="d
 def add_upstream(builder: Builder, listener: OutboundListener) -> None:
     """Add the listener of an upstream or an exposed path."""
     target, address, port = listener.target, listener.bind_address, listener.bind_port
-    name = target.service or target.name
+    config = outbound_config(builder, listener)
+    name = config.stats.upstream
     if is_exposed(target):
         name = f"exposed_path_{re.sub('[^a-zA-Z0-9]', '', name.removeprefix('exposed'))}"
-    config = outbound_config(builder, listener)
     filters = filters_by_server_name(builder, f"{name}:{address}:{port}", config)
     chains = [
         present(filter_chain_match=server_name != ANY_SERVER_NAME and {"server_names": [server_name]}, filters=some)
@@ -43,7 +43,7 @@ def add_upstream(builder: Builder, listener: OutboundListener) -> None:
 
 def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerConfig:
     """Return the parts of a listener. It serves nothing unless intentions allow all calls to its external host."""
-    config = listener_config(builder.sidecar, listener)
+    config = _with_stable_names(builder, listener, listener_config(builder.sidecar, listener))
     access = config.authorization
     if access is None:
         return config
@@ -53,6 +53,17 @@ def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerCon
     if first is not None and first.permissions:
         builder.approximate(f"L7 intentions for the external host {access.service}", "all calls to it are denied")
     return replace(config, router=replace(config.router, routes=_DENY_ALL, tcp_routes=(CLOSE,)))
+
+
+def _with_stable_names(builder: Builder, listener: OutboundListener, config: ListenerConfig) -> ListenerConfig:
+    """Name a listener after the called service. Its default target changes with routes, and Envoy would drain it."""
+    declared = builder.options.upstreams.get(listener.bind_port) if listener.role == "upstream" else None
+    if declared is None or is_exposed(listener.target):
+        called = listener.service if listener.external is None else listener.external.host
+        declared = called or listener.target.service or listener.target.name, ""
+    name, datacenter = declared
+    stats = replace(config.stats, upstream=name, datacenter=datacenter or config.stats.datacenter)
+    return replace(config, stats=stats, http=replace(config.http, default_authority=name))
 
 
 def filters_by_server_name(builder: Builder, name: str, config: ListenerConfig) -> dict[str, list[Json]]:

@@ -38,7 +38,7 @@ def name_of(service):
     return f"{service}.default.dc1.internal.{DOMAIN}"
 
 
-def target(service, *addresses, **fields):
+def target(service, /, *addresses, **fields):
     endpoints = tuple(EndpointConfig(one, one, 21000) for one in addresses or ("10.0.0.2",))
     return replace(TargetConfig(service, (identity(service),), endpoints, sni=name_of(service)), **fields)
 
@@ -97,6 +97,12 @@ def test_rendering_from_former_resources_gives_the_same_result_as_without():
             targets[at] = replace(targets[at], endpoints=endpoints)
         former = render(sidecar(*targets), Options(), former)
         assert former == render(sidecar(*targets), Options())
+
+
+def test_a_redirect_to_another_service_leaves_an_http_listener_unchanged():
+    options = Options(upstreams={9000: ("api", "")})
+    before, after = (render(sidecar(target(one, service=one)), options).listeners for one in ("api", "backup"))
+    assert before == after
 
 
 def test_a_ca_rotation_changes_only_secrets():
