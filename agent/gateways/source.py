@@ -213,7 +213,7 @@ class EdgeSource:
         others = (one for one in self._host.credentials.problems(service.service_id) if one not in expired.values())
         failed = sorted(self._renderer.failed_conditions())  # of listeners that are never rendered
         return Wanted(
-            {proxy.proxy_id: proxy} if proxy.gateway else {},
+            {proxy.proxy_id: proxy} if proxy.gateway or registration.is_external else {},  # Envoy waits for one
             (*result.problems, *_expiry_problems(result.members, expired)),
             (*result.warnings, *failed, *_other_kinds(service, config), *filter(None, warnings), *others),
             result.members,

@@ -12,13 +12,14 @@ import msgspec
 
 from agent.system.files import replace_file
 from mesh.authz.withdrawal import Access, withdraws
+from mesh.envoy.gateway import chain_name
 from mesh.proxy.sidecar_config import SidecarConfig
 
 _LOG = logging.getLogger("mesh.xds")
 
 
 class ProxyRecord(msgspec.Struct, frozen=True):
-    """The fields of `Options` with the same names, and the rules that Envoy last received for each port."""
+    """The fields of `Options` with the same names, and the rules that Envoy last received for each port or chain."""
 
     proxy_id: str
     log_key: str
@@ -53,6 +54,11 @@ class ProxyRecords:
         former = self._records.get(sidecar.proxy_id)
         ports = () if sidecar.inbound is None else sidecar.inbound.ports
         access = {port.port_name: Access(port.intentions, port.default_allow, port.audit) for port in ports}
+        access |= {
+            chain_name(listener, one): Access(one.intentions, one.default_allow, one.audit)
+            for listener in sidecar.gateway
+            for one in listener.chains
+        }
         if former is None:
             record = ProxyRecord(sidecar.proxy_id, secrets.token_hex(16), {}, access)
         elif former.access == access:

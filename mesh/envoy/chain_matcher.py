@@ -16,6 +16,8 @@ def _input(name: str) -> Json:
 
 
 ADDRESS: Final = _input("DestinationIP")
+SOURCE: Final = _input("SourceIP")
+DIRECT_SOURCE: Final = _input("DirectSourceIP")  # differs from SOURCE after a PROXY protocol header
 PORT: Final = _input("DestinationPort")
 SERVER_NAME: Final = _input("ServerName")
 TRANSPORT: Final = _input("TransportProtocol")
@@ -60,10 +62,21 @@ def has_server_name(name: str) -> Json:
     return has(SERVER_NAME, **{kind: name.removeprefix("*")}, ignore_case=True)
 
 
-def has_address(networks: Iterable[str]) -> Json:
-    """Return the condition that the original destination is one of these addresses, or in one of these networks."""
+def by_server_name(outcomes: Mapping[str, Json], otherwise: Json) -> Json:
+    """Return the outcome for a connection's SNI: that of the exact name, the longest wildcard, or `*`."""
+    wildcards = sorted((name for name in outcomes if name.startswith("*.")), key=lambda name: (-len(name), name))
+    rest = first([([has_server_name(name)], outcomes[name]) for name in wildcards], outcomes.get("*", otherwise))
+    return lookup(SERVER_NAME, {name: one for name, one in outcomes.items() if not name.startswith("*")}, rest)
+
+
+def cidr_ranges(networks: Iterable[str]) -> list[Json]:
+    """Return a `CidrRange` for each address or network."""
     parsed = (ip_network(one, strict=False) for one in networks)
-    ranges = [{"address_prefix": str(one.network_address), "prefix_len": one.prefixlen} for one in parsed]
-    fields = {"cidr_ranges": ranges, "stat_prefix": "destination"}
+    return [{"address_prefix": str(one.network_address), "prefix_len": one.prefixlen} for one in parsed]
+
+
+def has_address(networks: Iterable[str], source: Json = ADDRESS) -> Json:
+    """Return the condition that an address, by default the original destination, is in one of these networks."""
+    fields = {"cidr_ranges": cidr_ranges(networks), "stat_prefix": "address"}
     matcher = extension("envoy.matching.matchers.ip", "matching.input_matchers.ip.v3.Ip", fields)
-    return {"single_predicate": {"input": ADDRESS, "custom_match": matcher}}
+    return {"single_predicate": {"input": source, "custom_match": matcher}}

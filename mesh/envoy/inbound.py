@@ -128,7 +128,7 @@ def _chain(builder: Builder, name: str, port: InboundListener, alpn: tuple[str, 
     if alpn is None:
         config = replace(config, tls=None)
     if port.protocol == "http":
-        settings = _client_cert_settings(port.forward_client_cert, port.client_cert_fields)
+        settings = client_cert_settings(port.forward_client_cert, port.client_cert_fields)
         if alpn is not None and len(alpn) == 1 and selects_http2(alpn[0]):
             settings["codec_type"] = "HTTP2"  # Envoy recognizes only `h2` itself
         filters = [connection_manager(builder, name, config, filters=authorization, settings=settings)]
@@ -142,7 +142,8 @@ def _chain(builder: Builder, name: str, port: InboundListener, alpn: tuple[str, 
     )
 
 
-def _client_cert_settings(mode: ForwardClientCert, fields: tuple[ClientCertField, ...]) -> Json:
+def client_cert_settings(mode: ForwardClientCert, fields: tuple[ClientCertField, ...]) -> Json:
+    """Return the connection manager's fields for x-forwarded-client-cert."""
     settings: Json = {"forward_client_cert_details": _FORWARD_MODES[mode]}
     if mode in ("append_forward", "sanitize_set"):
         settings["set_current_client_cert_details"] = dict.fromkeys(fields, True)

@@ -20,8 +20,8 @@ class Options(msgspec.Struct, frozen=True):
     trace_follows_callers: bool = True
     directory: dict[str, str] = {}
     log_key: str = ""  # the secret with which Envoy sends its access logs to the agent; empty: it sends none
-    revocations: dict[str, int] = {}  # how often access to each port was withdrawn, by the port's name
     upstreams: dict[int, tuple[str, str]] = {}  # the declared service and datacenter, by the upstream's local port
+    revocations: dict[str, int] = {}  # how often access to a port or a gateway's chain was withdrawn, by name
 
 
 def options_for(proxy: Proxy, shared: WorkerConfig) -> Options:

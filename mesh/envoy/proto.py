@@ -19,6 +19,12 @@ def extension(name: str, message: str, fields: Json | None = None) -> Json:
     return {"name": name, "typed_config": typed(message, fields)}
 
 
+def discovered_filter(extensions: dict[str, Json], name: str, configuration: Json) -> Json:
+    """Add a filter's configuration to the ECDS resources `extensions`, and return the filter that refers to it."""
+    extensions[name] = {"name": name, "typed_config": configuration}
+    return {"name": name, "config_discovery": {"config_source": ADS, "type_urls": [configuration["@type"]]}}
+
+
 def duration(seconds: float) -> str:
     """Return a `Duration`. One above 0 is at least 1 ms, because Envoy would round it to 0, which means no limit."""
     bounded = min(max(seconds, 0.001), _DURATION_S_MAX) if seconds > 0 else 0

@@ -2,6 +2,7 @@
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.endpoint_changes import with_new_endpoints
+from mesh.envoy.gateway import add_gateway
 from mesh.envoy.inbound import add_inbound
 from mesh.envoy.options import Options
 from mesh.envoy.outbound import add_upstream
@@ -26,4 +27,6 @@ def render(sidecar: SidecarConfig, options: Options, former: Resources | None = 
             add_upstream(builder, listener)
         elif listener.role == "transparent":
             add_transparent(builder, listener)
+    for socket in sidecar.gateway:
+        add_gateway(builder, socket)
     return builder.build()

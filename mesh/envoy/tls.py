@@ -48,12 +48,16 @@ def mesh_downstream(builder: Builder, alpn: Sequence[str] = (), leaf: str = LEAF
         **_common(_own_leaf(builder) if leaf == LEAF else leaf, alpn),
         "validation_context_sds_secret_config": sds(roots or _caller_roots(builder)),
     }
+    return downstream_socket(common, requires_certificate=True)
+
+
+def downstream_socket(common: Json, *, requires_certificate: bool, resumes: bool = False) -> Json:
+    """Return a transport socket that accepts TLS. A resumed session skips the check of a client certificate."""
     fields = {
         "common_tls_context": common,
-        "require_client_certificate": True,
-        # Resumption would skip the check of the certificate's expiry.
-        "disable_stateless_session_resumption": True,
-        "disable_stateful_session_resumption": True,
+        "require_client_certificate": requires_certificate,
+        "disable_stateless_session_resumption": not resumes,
+        "disable_stateful_session_resumption": not resumes,
     }
     return extension(_SOCKET, f"{_TLS}.DownstreamTlsContext", fields)
 
@@ -79,7 +83,7 @@ def _caller_roots(builder: Builder) -> str:
         elif bundle.roots_pem:
             roots[bundle.trust_domain] = bundle.roots_pem
             prefixes.append(f"spiffe://{bundle.trust_domain}/ns/default/dc/{bundle.datacenter}/svc/")
-    domains = [{"name": name, "trust_bundle": _inline(pems)} for name, pems in roots.items()]
+    domains = [{"name": name, "trust_bundle": inline(pems)} for name, pems in roots.items()]
     validator = typed(f"{_TLS}.SPIFFECertValidatorConfig", {"trust_domains": domains})
     context = {
         "custom_validator_config": {"name": "envoy.tls.cert_validator.spiffe", "typed_config": validator},
@@ -97,10 +101,10 @@ def mesh_upstream(builder: Builder, spiffe_ids: Sequence[str], sni: str | None, 
     bundle = bundles[0] if bundles else None
     accepted = [one for one, its in zip(spiffe_ids, bundles, strict=True) if its is bundle]
     if bundle is None:
-        roots = add_validation(builder, "roots", {"trusted_ca": _inline(builder.sidecar.trust_roots_pem)})
+        roots = add_validation(builder, "roots", {"trusted_ca": inline(builder.sidecar.trust_roots_pem)})
     else:
         name = f"roots:{bundle.datacenter}.{bundle.trust_domain}"
-        roots = add_validation(builder, name, {"trusted_ca": _inline(bundle.roots_pem)})
+        roots = add_validation(builder, name, {"trusted_ca": inline(bundle.roots_pem)})
     names = [{"san_type": "URI", "matcher": {"exact": one}} for one in accepted or (_NO_IDENTITY,)]
     common = {**_common(_own_leaf(builder), alpn), **_verifying(roots, names)}
     fields = {"common_tls_context": common, "max_session_keys": 0, **present(sni=sni, auto_host_sni=sni is None)}
@@ -124,7 +128,9 @@ def is_usable(tls: OriginatedTls) -> bool:
 
 def originated_upstream(builder: Builder, cluster: str, tls: OriginatedTls, alpn: Sequence[str]) -> Json:
     """Return the transport socket to a server outside the mesh. The credentials must be usable."""
-    name, client = hashlib.sha256(cluster.encode()).hexdigest()[:16], tls.client
+    # New credentials get new names and so change the cluster, which then stops reusing its connections.
+    certificates = (one.chain_pem + one.ca_pem + one.crl_pem for one in (tls.client, tls.ca) if one is not None)
+    name, client = hashlib.sha256("".join((cluster, *certificates)).encode()).hexdigest()[:16], tls.client
     leaf = "" if client is None else add_certificate(builder, f"client:{name}", client.chain_pem, client.key_pem)
     common, server_name = _common(leaf, alpn), tls.server_name.removesuffix(".")
     names = tls.names or ((server_name,) if server_name else ())
@@ -133,8 +139,8 @@ def originated_upstream(builder: Builder, cluster: str, tls: OriginatedTls, alpn
             path = str(builder.options.config.get("envoy_system_ca_file") or SYSTEM_CA_FILE)
             roots = add_validation(builder, "roots:system", {"trusted_ca": {"filename": path}})
         else:
-            revoked = {"crl": _inline((tls.ca.crl_pem,)), "only_verify_leaf_cert_crl": True} if tls.ca.crl_pem else {}
-            roots = add_validation(builder, f"ca:{name}", {"trusted_ca": _inline((tls.ca.ca_pem,)), **revoked})
+            revoked = {"crl": inline((tls.ca.crl_pem,)), "only_verify_leaf_cert_crl": True} if tls.ca.crl_pem else {}
+            roots = add_validation(builder, f"ca:{name}", {"trusted_ca": inline((tls.ca.ca_pem,)), **revoked})
         common |= _verifying(roots, [_subject_name(one) for one in names if tls.verification == "name"])
     fields = present(
         common_tls_context=common,
@@ -169,5 +175,6 @@ def _verifying(roots: str, names: list[Json]) -> Json:
     return {"combined_validation_context": combined}
 
 
-def _inline(pems: Sequence[str]) -> Json:
+def inline(pems: Sequence[str]) -> Json:
+    """Return a `DataSource` with these PEM blocks."""
     return {"inline_string": "".join(f"{pem.rstrip()}\n" for pem in pems)}

@@ -144,10 +144,11 @@ def acting_as(gateway: SidecarConfig, chain: FilterChain) -> SidecarConfig:
 
 def _listeners_of(sidecar: SidecarConfig) -> tuple[Listener, ...]:
     ports = () if sidecar.inbound is None else sidecar.inbound.ports
-    return (*ports, *sidecar.outbound, *(chain for listener in sidecar.gateway for chain in _chains_of(listener)))
+    return (*ports, *sidecar.outbound, *(chain for listener in sidecar.gateway for chain in chains_of(listener)))
 
 
-def _chains_of(listener: GatewayListener) -> list[ChainListener]:
+def chains_of(listener: GatewayListener) -> list[ChainListener]:
+    """Return the filter chains of a gateway's socket."""
     names = frozenset(name for chain in listener.chains for name in server_names_of(chain))
     return [ChainListener(listener, chain, names) for chain in listener.chains]
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
+from mesh.model.peering import peering_server_name
 from mesh.proxyconfig.server_names import service_server_name
 from tests.support.gateway_listeners import browser
 from tests.support.gateways import WAIT_S, Echo, GatewayMesh, gateway_mesh
@@ -85,10 +86,10 @@ def wait_relayed(site: GatewayMesh, target: str) -> None:
     )
 
 
-def is_routed(site: GatewayMesh, service: str) -> bool:
-    """Return whether a sidecar responds to a ClientHello with Consul's name for the service."""
-    trust_domain = json.loads(site.agent.get("/v1/connect/ca/roots"))["TrustDomain"]
-    name = service_server_name(service, site.agent.name, trust_domain)
+def is_routed(site: GatewayMesh, service: str = "") -> bool:
+    """Return whether a ClientHello with Consul's name for the service, or for the peering port, gets a response."""
+    zone = site.agent.name, json.loads(site.agent.get("/v1/connect/ca/roots"))["TrustDomain"]
+    name = service_server_name(service, *zone) if service else peering_server_name(*zone)
     try:
         with socket.create_connection((site.addresses["wan"], PORT), 20) as sock:
             browser().wrap_socket(sock, server_hostname=name).close()
@@ -129,7 +130,8 @@ def test_a_remote_terminating_gateway_accepts_the_name_of_its_instance(sites):
         echo.stop()
 
 
-def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(sites):
+def peer_through_gateways(sites: Sites) -> None:
+    """Peer east with north, which exports `shop` but not `private`."""
     east, north = sites.east, sites.north
     north.backend("private")
     north.backend("shop")
@@ -138,9 +140,13 @@ def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(
     exported = [{"Name": "shop", "Consumers": [{"Peer": "east"}]}]
     north.apply({"Kind": "exported-services", "Name": "default", "Services": exported})
     token = north.command("peering", "generate-token", "-name", "east").strip()
-    wait_until(lambda: ":8503" in north.command("proxy-config", "endpoints", "-service=wan"), timeout_s=WAIT_S)
+    wait_until(lambda: is_routed(north), timeout_s=WAIT_S)
     east.command("peering", "establish", "-name", "north", "-peering-token", token)
 
+
+def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(sites):
+    east, north = sites.east, sites.north
+    peer_through_gateways(sites)
     call(sites, "peer", "shop")
 
     wait_relayed(north, "consul")

@@ -23,13 +23,14 @@ Instance = tuple[AgentProcess, str]  # a service ID on an agent
 
 
 class Envoy:
-    """The Envoy of one service instance."""
+    """The Envoy of one service instance or gateway."""
 
     def __init__(self, agent: AgentProcess, instance: str, folder: Path) -> None:
-        self.agent, self.proxy_id = agent, f"{instance}-sidecar-proxy"
+        registered = json.loads(agent.get(f"/v1/agent/service/{instance}"))
+        self.agent, self.proxy_id = agent, instance if registered.get("Kind") else f"{instance}-sidecar-proxy"
         self.log = folder / f"envoy-{agent.name}-{instance}.log"
         self._admin = agent.address, free_ports(1)[0]
-        service = json.loads(agent.get(f"/v1/agent/service/{instance}"))["Service"]
+        service = registered["Service"]
         self._assign("external")
         address = AgentAddress(host=agent.address, port=GRPC_PORT)
         arguments = BootstrapArguments(proxy_id=self.proxy_id, service=service, agent=address, admin=self._admin)
@@ -89,6 +90,10 @@ class Envoys:
                 self.running[one] = Envoy(*one, self._folder)
         for envoy in self.running.values():
             envoy.wait_ready()
+
+    def add(self, agent: AgentProcess, instance: str) -> None:
+        """Have Envoy run this instance's proxy too."""
+        self.run({*self.running, (agent, instance)})
 
     def run_side(self, side: str, callers: Iterable[Instance], callees: Iterable[Instance]) -> None:
         """Have Envoy run one of `SIDES`."""

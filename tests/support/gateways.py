@@ -96,6 +96,7 @@ class GatewayMesh:
     def __init__(self, agent: AgentProcess) -> None:
         self.agent = agent
         self.addresses: dict[str, str] = {}  # of the gateways and the backends, by service ID
+        self.on_gateway: Callable[[str], None] = lambda _name: None  # called after each gateway's registration
         self._gateways: list[str] = []
         self._echoes: list[Echo] = []
 
@@ -137,6 +138,7 @@ class GatewayMesh:
         body = {"Name": name, "Kind": kind, "Address": address, "Meta": meta, "Proxy": {"Config": settings}}
         self.agent.put("/v1/agent/service/register", body)
         self._gateways.append(name)
+        self.on_gateway(name)
         return address
 
     def command(self, *arguments: str, token: str = "", status: int = 0) -> str:

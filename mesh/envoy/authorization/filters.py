@@ -16,7 +16,7 @@ from mesh.envoy.authorization.logic import Condition, any_of, negation
 from mesh.envoy.authorization.requests import REPEATED, RequestConditions
 from mesh.envoy.authorization.server_first import admitted_identities
 from mesh.envoy.builder import Builder
-from mesh.envoy.proto import ADS, present, typed
+from mesh.envoy.proto import discovered_filter, present, typed
 from mesh.envoy.resources import Approximation, Json
 from mesh.envoy.tls import add_restricted_roots
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
@@ -57,13 +57,8 @@ def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -
     )
     for one in approximations:
         builder.approximate(one.feature, one.instead)
-    filters: list[Json] = []
-    for kind, configuration in configurations.items():
-        resource = f"{name}/{config.protocol}_{kind}"
-        builder.extensions[resource] = {"name": resource, "typed_config": configuration}
-        source = {"config_source": ADS, "type_urls": [configuration["@type"]]}
-        filters.append({"name": resource, "config_discovery": source})
-    return filters
+    prefix = f"{name}/{config.protocol}"
+    return [discovered_filter(builder.extensions, f"{prefix}_{kind}", one) for kind, one in configurations.items()]
 
 
 def caller_roots(builder: Builder, name: str, config: ListenerConfig) -> str:

@@ -1,0 +1,64 @@
+"""TLS termination at a gateway, with certificates from outside the mesh."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.proto import present
+from mesh.envoy.resources import Json
+from mesh.envoy.tls import add_certificate, add_validation, downstream_socket, inline, sds
+from mesh.proxy.sidecar_config import TerminatedTls
+from mesh.traffic.edge import TlsOptions
+
+# BoringSSL's suites for TLS 1.2 and earlier. Envoy rejects a listener that names any other.
+_CIPHER_SUITES: Final = frozenset(
+    f"{exchange}{cipher}"
+    for exchange in ("ECDHE-ECDSA-", "ECDHE-RSA-", "")
+    for cipher in ("AES128-GCM-SHA256", "AES256-GCM-SHA384", "AES128-SHA", "AES256-SHA", "CHACHA20-POLY1305")
+) - {"CHACHA20-POLY1305"}
+# Before TLS 1.2 there are only CBC suites, which Envoy's defaults lack.
+_LEGACY_SUITES: Final = sorted(
+    (one for one in _CIPHER_SUITES if "ECDHE" in one), key=lambda one: (one[-4:] == "-SHA", one)
+)
+_SAN_TYPES: Final = ("DNS", "URI", "IP_ADDRESS", "EMAIL")
+
+
+def terminated_downstream(builder: Builder, name: str, tls: TerminatedTls, alpn: Sequence[str]) -> Json | None:
+    """Return the transport socket of the chain `name`, or None if no handshake could succeed."""
+    options, parameters = tls.options, _parameters(builder, tls.options)
+    certificates, cas = [one for one in tls.certificates if one.key_pem], [one for one in tls.client_cas if one.ca_pem]
+    if parameters is None or not certificates or (options.client_auth != "none" and not cas):
+        return None
+    secrets = [
+        sds(add_certificate(builder, f"{name}/certificate/{number}", one.chain_pem, one.key_pem))
+        for number, one in enumerate(certificates)
+    ]
+    common = present(tls_params=parameters, tls_certificate_sds_secret_configs=secrets, alpn_protocols=list(alpn))
+    if options.client_auth == "none":
+        return downstream_socket(common, requires_certificate=False, resumes=True)
+    revoked = [one.crl_pem for one in cas if one.crl_pem]
+    names = [{"san_type": kind, "matcher": {"exact": one}} for one in options.client_names for kind in _SAN_TYPES]
+    context = present(
+        trusted_ca=inline([one.ca_pem for one in cas]),
+        crl=revoked and inline(revoked),
+        only_verify_leaf_cert_crl=bool(revoked),
+        match_typed_subject_alt_names=names,
+        verify_certificate_hash=list(options.client_hashes),
+    )
+    common["validation_context_sds_secret_config"] = sds(add_validation(builder, f"{name}/clients", context))
+    return downstream_socket(common, requires_certificate=options.client_auth == "required")
+
+
+def _parameters(builder: Builder, options: TlsOptions) -> Json | None:
+    """Return the versions and cipher suites, or None if Envoy has none that the options allow."""
+    suites = [one for one in options.cipher_suites if one in _CIPHER_SUITES]
+    if missing := [one for one in options.cipher_suites if one not in _CIPHER_SUITES and not one.startswith("TLS_")]:
+        builder.approximate(f"the cipher suites {', '.join(missing)}", "they are not offered")
+    lowest = "1.3" if options.cipher_suites and not suites else options.min_version
+    if lowest > options.max_version:
+        return None
+    return present(
+        tls_minimum_protocol_version=f"TLSv{lowest.replace('.', '_')}",
+        tls_maximum_protocol_version=f"TLSv{options.max_version.replace('.', '_')}",
+        cipher_suites=suites or (lowest < "1.2" and _LEGACY_SUITES),
+    )

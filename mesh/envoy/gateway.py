@@ -1,0 +1,169 @@
+"""A gateway's listeners. The server name (SNI) of a connection chooses its filter chain, as in `ChainSelector`."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from mesh.envoy.authorization.filters import authorization_filters, caller_roots
+from mesh.envoy.builder import Builder
+from mesh.envoy.chain_matcher import DIRECT_SOURCE, SOURCE, by_server_name, chain, first, has_address
+from mesh.envoy.clusters import add_cluster
+from mesh.envoy.edge import edge_filters, edge_settings
+from mesh.envoy.edge_tls import terminated_downstream
+from mesh.envoy.http import connection_manager
+from mesh.envoy.inbound import client_cert_settings
+from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_limit
+from mesh.envoy.outbound import INSPECTION
+from mesh.envoy.proto import duration, extension, present
+from mesh.envoy.resources import Json
+from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
+from mesh.envoy.tls import LEAF, add_certificate, mesh_downstream
+from mesh.proxy.port_selection import alpn_protocols
+from mesh.proxy.resources import ChainListener, acting_as, chains_of, server_names_of
+from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SniRouting, TargetConfig
+from mesh.proxyconfig.listener import ListenerConfig, listener_config
+from mesh.traffic.edge import CONNECTIONS_PER_CLIENT_MAX
+from mesh.traffic.route import WeightedTarget
+from mesh.traffic.tcp_route import ANY_SERVER_NAME, TcpRule, needs_server_name
+
+_HANDSHAKE_S: Final = 10.0
+_CLOSED: Final = "closed"  # the chain without filters, whose connections Envoy closes
+_PROXY_PROTOCOL: Final = extension(
+    "envoy.filters.listener.proxy_protocol", "filters.listener.proxy_protocol.v3.ProxyProtocol"
+)
+_SNI_CLUSTER: Final = extension("envoy.filters.network.sni_cluster", "filters.network.sni_cluster.v3.SniCluster")
+
+
+def add_gateway(builder: Builder, listener: GatewayListener) -> None:
+    """Add the listener of one of a gateway's sockets, with the clusters, routes and secrets of its chains."""
+    chains, policy = _Chains(builder), listener.edge
+    outcomes: dict[str, Json] = {}
+    for one in chains_of(listener):
+        outcomes |= dict.fromkeys(server_names_of(one.chain), chains.choice(one))
+    outcome = by_server_name(outcomes, chain(_CLOSED))
+    filters = [TLS_INSPECTOR] if any(map(_reads_server_name, listener.chains)) else []
+    if policy.proxy_protocol and policy.trusted_proxies:
+        # Envoy believes the header of any client.
+        outcome = first([([has_address(policy.trusted_proxies, DIRECT_SOURCE)], outcome)], chain(_CLOSED))
+        filters.insert(0, _PROXY_PROTOCOL)
+        builder.approximate("the PROXY protocol beside direct clients", "only the trusted proxies can connect")
+    if policy.requests_per_client or policy.connections_per_client_max not in (0, CONNECTIONS_PER_CLIENT_MAX):
+        builder.approximate("the limits for each client of a gateway", "only the listener's connection limit applies")
+    if "matcher" not in outcome:  # Envoy selects a named chain only through a matcher
+        outcome = first([([has_address(("0.0.0.0/0", "::/0"), SOURCE)], outcome)], outcome)
+    fields = present(filter_chain_matcher=outcome["matcher"], listener_filters=filters)
+    if filters == [TLS_INSPECTOR] and any(map(_server_may_speak_first, listener.chains)):
+        fields |= INSPECTION
+    rendered = [{"name": name, **one} for name, one in chains.by_name.items()]
+    add_listener(builder, "gateway", listener.bind_address, listener.bind_port, rendered, "outbound", **fields)
+
+
+def chain_name(listener: GatewayListener, one: FilterChain) -> str:
+    """Return a name for a chain that is unique within the gateway. It is also its key in `Options.revocations`."""
+    return f"gateway:{listener.bind_address}:{listener.bind_port}/{one.name}"
+
+
+def _reads_server_name(one: FilterChain) -> bool:
+    return bool(one.server_names or one.sni_routing or one.tls) or needs_server_name(one.tcp_routes)
+
+
+def _server_may_speak_first(one: FilterChain) -> bool:
+    is_plain = one.protocol == "tcp" and not (one.server_names or one.tls or one.mesh_tls or one.sni_routing)
+    return is_plain and any(not rule.server_names for rule in one.tcp_routes)
+
+
+class _Chains:
+    """Envoy's filter chains for one listener. A chain of the gateway needs one for each of its TCP routes."""
+
+    def __init__(self, builder: Builder) -> None:
+        self.by_name: dict[str, Json] = {_CLOSED: {}}
+        self._builder = builder
+
+    def choice(self, listener: ChainListener) -> Json:
+        """Render a chain, and return the outcome that picks its connections' filters."""
+        builder, own = self._builder, listener.chain
+        name = chain_name(listener.parent, own)
+        config = listener_config(acting_as(builder.sidecar, own), listener)
+        transport = self._transport(name, own, config)
+        if transport is None:
+            return chain(_CLOSED)
+        authorization = authorization_filters(builder, name, config)
+        # Envoy drains a chain whose name changes, which ends the calls of a caller that has lost its access.
+        revision = f"{name}/{builder.options.revocations.get(name, 0)}"
+        if own.protocol == "http":
+            return self._add(revision, config, transport, [self._manager(name, config, authorization)])
+        if own.sni_routing is not None:
+            return self._relays(name, config, own.sni_routing)
+        outcomes = {
+            server_name: self._add(
+                f"{revision}/{server_name}", config, transport, [*authorization, *tcp_filters(builder, config, rule)]
+            )
+            for server_name, rule in rules_by_server_name(config).items()
+        }
+        return by_server_name(outcomes, chain(_CLOSED))
+
+    def _add(self, name: str, config: ListenerConfig, transport: Json, filters: list[Json]) -> Json:
+        self.by_name[name] = {**transport, "filters": [connection_limit(config), *filters]}
+        return chain(name)
+
+    def _transport(self, name: str, own: FilterChain, config: ListenerConfig) -> Json | None:
+        """Return the chain's fields for TLS, or None if it lacks a certificate."""
+        builder, alpn = self._builder, alpn_protocols("", http2=own.protocol == "http")
+        socket: Json | None
+        if own.tls is not None:
+            socket = terminated_downstream(builder, name, own.tls, alpn)
+        elif not own.mesh_tls:
+            return {}
+        elif own.identity is None:
+            socket = mesh_downstream(builder, alpn, roots=caller_roots(builder, name, config))
+        elif own.identity.leaf.key_pem:
+            service, leaf = own.identity.service, own.identity.leaf
+            secret = add_certificate(builder, f"{LEAF}:{service}", leaf.chain_pem, leaf.key_pem)
+            socket = mesh_downstream(builder, alpn, secret, caller_roots(builder, name, config))
+        else:
+            socket = None
+        if socket is None:
+            return None
+        return {"transport_socket": socket, "transport_socket_connect_timeout": duration(_HANDSHAKE_S)}
+
+    def _manager(self, name: str, config: ListenerConfig, authorization: list[Json]) -> Json:
+        builder, edge = self._builder, config.http.edge
+        if edge is None:
+            settings, filters = client_cert_settings(config.http.forward_client_cert, ("uri",)), []
+        else:
+            settings = client_cert_settings(config.http.forward_client_cert, ("subject", "uri", "dns"))
+            settings, filters = settings | edge_settings(builder, edge), edge_filters(builder, name, edge)
+        return connection_manager(builder, name, config, filters=[*filters, *authorization], settings=settings)
+
+    def _relays(self, name: str, config: ListenerConfig, routing: SniRouting) -> Json:
+        """Render the chains of a mesh gateway.
+
+        Each local service and instance is a cluster with its server name, so that a change of them leaves the listener
+        alone. Only names of this datacenter may select a cluster that way, because the bootstrap has clusters too.
+        """
+        builder, sidecar = self._builder, self._builder.sidecar
+        zone = f".{sidecar.datacenter}.internal.{sidecar.trust_domain}".lower()
+        by_cluster_name = [_SNI_CLUSTER, *tcp_filters(builder, config, CLOSE)]
+        outcomes = {ANY_SERVER_NAME + zone: self._add(name, config, {}, by_cluster_name)}
+        local = (*routing.local_addresses, *routing.local_networks)
+        for target in config.router.targets:
+            for server_name, named in _by_server_name(target).items():
+                if server_name.endswith(zone) and not target.local_only:
+                    add_cluster(builder, replace(named, sni=server_name), config)
+                elif local or not target.local_only:
+                    filters = tcp_filters(builder, config, TcpRule((WeightedTarget(target.name),)))
+                    hop = self._add(f"{name}/{server_name}", config, {}, filters)
+                    is_local = [([has_address(local, SOURCE)], hop)]
+                    outcomes[server_name] = first(is_local, chain(_CLOSED)) if target.local_only else hop
+        return by_server_name(outcomes, chain(_CLOSED))
+
+
+def _by_server_name(target: TargetConfig) -> Mapping[str, TargetConfig]:
+    """Return a mesh gateway's target under each of its names, and each named instance as a target of its own."""
+    instances = {
+        one.server_name: replace(target, endpoints=(replace(one, healthy=True),))
+        for one in target.endpoints
+        if one.server_name
+    }
+    return dict.fromkeys(target.server_names, target) | instances
