@@ -7,6 +7,7 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.matchers import header_matcher, string_matcher
 from mesh.envoy.proto import duration, extension, fraction, present, typed
 from mesh.envoy.resources import Json
+from mesh.http.fields import IDEMPOTENT_METHODS
 from mesh.model.match import NamedMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.failover import ATTEMPTS_PER_LEVEL, spare_attempts
@@ -37,6 +38,20 @@ def header_changes(request: HeaderEdits, response: HeaderEdits) -> Json:
         fields[f"{direction}_headers_to_add"] = added
         fields[f"{direction}_headers_to_remove"] = [*edits.remove, *stale]
     return present(**fields)
+
+
+def resending_to_application() -> Json:
+    """Return the retry policy for requests to the local application. See `lost_keepalive_race`.
+
+    Envoy cannot tell whether a connection was reused, so it resends an idempotent request after any reset.
+    """
+    methods = StringMatch("regex", b"|".join(sorted(IDEMPOTENT_METHODS)).decode())
+    return {
+        "retry_on": "reset",
+        "num_retries": 1,
+        "retriable_request_headers": [header_matcher(NamedMatch(":method", methods))],
+        "retry_back_off": {"base_interval": duration(0.001)},
+    }
 
 
 def added_header(name: str, value: str, *, action: str = "OVERWRITE_IF_EXISTS_OR_ADD") -> Json:

@@ -15,7 +15,7 @@ from mesh.envoy.clusters import Destination, add_destinations
 from mesh.envoy.matchers import header_matcher, route_matches
 from mesh.envoy.proto import fraction, present
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import added_header, attempts, filter_settings, header_changes
+from mesh.envoy.route_policies import added_header, attempts, filter_settings, header_changes, resending_to_application
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.conditions import Listener, decide
@@ -61,6 +61,7 @@ class _Routes:
         router, edge = config.router, config.http.edge
         self._builder = builder
         self._destinations = destinations
+        self._to_application = router.to_application
         scheme = "http" if edge is None else edge.scheme
         self._listener = Listener(router.source, router.source_metadata, router.port, scheme, edge is not None)
 
@@ -133,6 +134,8 @@ class _Routes:
                 **attempts(self._builder, rule, targets, is_grpc=is_grpc),
                 **present(request_mirror_policies=list(self._mirrors(rule, is_grpc=is_grpc))),
             }
+            if self._to_application and rule.retry is None and not is_grpc:
+                route["retry_policy"] = resending_to_application()
             yield {"grpc": {}} if is_grpc else {}, {"route": route}
 
     def _fixed_status(self, name: str) -> int:
