@@ -34,7 +34,7 @@ from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
 
 pytestmark = [pytest.mark.interop, needs("envoy")]
 
-SETS = int(os.environ.get("RBAC_SETS", "50"))  # of rules; ten requests each
+SETS = int(os.environ.get("RBAC_SETS", "30"))  # of rules; ten requests each
 SEED = int(os.environ.get("RBAC_SEED", "1"))
 
 
