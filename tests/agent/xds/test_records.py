@@ -1,0 +1,35 @@
+"""The stored values that keep an Envoy's listeners the same when its agent restarts."""
+
+from agent.xds.records import ProxyRecords
+from mesh.authz import SourceRule
+from mesh.envoy.gateway import chain_name
+from mesh.proxy.sidecar_config import FilterChain, GatewayListener
+from tests.support.workers import Authority
+
+CA = Authority()
+
+
+def gateway(*callers):
+    chain = FilterChain("db", "tcp", intentions=tuple(SourceRule(one, "allow") for one in callers), default_allow=False)
+    return CA.sidecar("egress", gateway=(GatewayListener("127.0.0.1", 8443, 8443, (chain,)),))
+
+
+def test_access_that_is_withdrawn_while_the_agent_is_down_is_counted_once(tmp_path):
+    first = ProxyRecords(tmp_path).update(gateway("web"))
+    widened = ProxyRecords(tmp_path).update(gateway("web", "cart"))
+    assert (widened.log_key, any(widened.revocations.values())) == (first.log_key, False)
+    (listener,) = gateway().gateway
+    for _ in range(2):
+        assert ProxyRecords(tmp_path).update(gateway("cart")).revocations == {
+            chain_name(listener, listener.chains[0]): 1
+        }
+
+
+def test_a_damaged_or_removed_record_loses_its_key(tmp_path):
+    damaged = ProxyRecords(tmp_path).update(gateway())
+    next(tmp_path.iterdir()).write_text("{")
+    records = ProxyRecords(tmp_path)
+    record = records.update(gateway())
+    assert [records.proxy_with_key(one.log_key) for one in (damaged, record)] == [None, record.proxy_id]
+    records.remove(record.proxy_id)
+    assert (records.proxy_with_key(record.log_key), list(tmp_path.iterdir())) == (None, [])
