@@ -57,9 +57,6 @@ def by_service(admin, statistic):
 
 def endpoint_changes(agent):
     """Print the delay of endpoint changes. Return True if the bar is met for the small cluster."""
-    for number, size in enumerate(SIZES):
-        for index in range(size):
-            add_endpoint(agent, f"up{number}", index)
     upstreams = {f"up{number}": 9000 + number for number in range(UPSTREAMS)}
     agent.register("web", 8080, sidecar_port=21200, upstreams=upstreams, proxy=EXTERNAL)
     results = []
@@ -68,6 +65,10 @@ def endpoint_changes(agent):
         wait_synced(agent, 1)
         for number, size in enumerate(SIZES):
             service, delays_ms = f"up{number}", []
+            for index in range(size):
+                add_endpoint(agent, service, index)
+            while by_service(admin, "membership_total")[service] < size:
+                time.sleep(0.1)
             before, cpu_before = by_service(admin, "update_success"), cpu_seconds(agent.running.pid)
             for index in range(size, size + CHANGES):
                 time.sleep(0.3)
@@ -99,7 +100,7 @@ def idle_streams(agent, count, seconds):
     """Print the cost of idle streams. Return True if the bar is met."""
     for number in range(count):
         upstreams = {f"idle{(number + 1) % count}": 10_000 + number}
-        agent.register(f"idle{number}", agent.http, sidecar_port=21000 + number, upstreams=upstreams, proxy=EXTERNAL)
+        agent.register(f"idle{number}", 8080, sidecar_port=21000 + number, upstreams=upstreams, proxy=EXTERNAL)
     without, memory = idle_percent(agent, seconds), rss_mib(agent.running.pid)
     with ExitStack() as stack:
         for number in range(count):

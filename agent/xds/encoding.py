@@ -4,6 +4,8 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+import msgspec
+
 from agent.system.turn import Turn
 from agent.xds.protos import Message, from_dict, message_class
 from mesh.envoy.resources import CLUSTER, ENDPOINTS, EXTENSION, LISTENER, ROUTES, SECRET, Json, Resources
@@ -16,6 +18,7 @@ NOUNS: Final = {
     SECRET: "secret", CLUSTER: "cluster", ENDPOINTS: "endpoints of", EXTENSION: "filter", LISTENER: "listener",
     ROUTES: "route configuration",
 }  # fmt: skip
+_MEMBER: Final = "envoy.config.endpoint.v3.LbEndpoint"
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY.*", re.DOTALL)
 
 
@@ -52,6 +55,7 @@ class _Encoded(NamedTuple):
     values: Mapping[str, Json]
     resources: dict[str, Resource]
     problems: dict[str, str]
+    members: dict[str, dict[bytes, Message]]  # of each assignment, its endpoints by their JSON
 
 
 class Encoder:
@@ -73,23 +77,42 @@ class Encoder:
         """Return the encoded resources. Other tasks run meanwhile."""
         turn = Turn()
         for type_url, values in resources.by_type.items():
-            former = self._types.get(type_url) or _Encoded({}, {}, {})
+            former = self._types.get(type_url) or _Encoded({}, {}, {}, {})
             if former.values is not values:
                 self._types[type_url] = await _encode(type_url, values, former, turn)
         return {type_url: encoded.resources for type_url, encoded in self._types.items()}
 
 
 async def _encode(type_url: str, values: Mapping[str, Json], former: _Encoded, turn: Turn) -> _Encoded:
-    encoded = _Encoded(values, {}, {})
+    encoded = _Encoded(values, {}, {}, {})
     for name, value in values.items():
         if former.values.get(name) is value and name not in former.problems:
             encoded.resources[name] = former.resources[name]
+            if name in former.members:
+                encoded.members[name] = former.members[name]
             continue
         body = None
         try:
-            body = from_dict(type_url, value).SerializeToString(deterministic=True)
+            if type_url == ENDPOINTS:
+                message, encoded.members[name] = _assignment(value, former.members.get(name, {}))
+            else:
+                message = from_dict(type_url, value)
+            body = message.SerializeToString(deterministic=True)
         except InvalidRequest as error:
             encoded.problems[name] = str(error)
         encoded.resources[name] = Resource(version_of(value), body)
         await turn.share()
     return encoded
+
+
+def _assignment(value: Json, former: Mapping[bytes, Message]) -> tuple[Message, dict[bytes, Message]]:
+    """Convert a ClusterLoadAssignment, reusing its `former` endpoints: converting 1,000 takes 50 ms."""
+    groups = value.get("endpoints", ())
+    message = from_dict(ENDPOINTS, {**value, "endpoints": [{**one, "lb_endpoints": []} for one in groups]})
+    members: dict[bytes, Message] = {}
+    for group, converted in zip(groups, message.endpoints, strict=True):
+        for member in group.get("lb_endpoints", ()):
+            key = msgspec.json.encode(member)
+            members[key] = former[key] if key in former else from_dict(_MEMBER, member)
+            converted.lb_endpoints.append(members[key])
+    return message, members

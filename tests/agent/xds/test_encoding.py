@@ -3,8 +3,8 @@
 import pytest
 
 from agent.xds.encoding import Encoder, printable
-from agent.xds.protos import parse
-from mesh.envoy.resources import CLUSTER, LISTENER, TYPE_PREFIX, Resources
+from agent.xds.protos import from_dict, parse
+from mesh.envoy.resources import CLUSTER, ENDPOINTS, LISTENER, TYPE_PREFIX, Resources
 
 TCP_PROXY = f"{TYPE_PREFIX}envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy"
 
@@ -22,6 +22,18 @@ async def test_only_changed_resources_are_encoded_again():
     assert second[LISTENER] is first[LISTENER]
     assert second[CLUSTER]["a"] is first[CLUSTER]["a"]
     assert second[CLUSTER]["b"].version != first[CLUSTER]["b"].version
+
+
+async def test_an_assignment_with_reused_endpoints_equals_one_that_is_converted_whole():
+    def group(priority, *ports):
+        members = [{"endpoint": {"address": {"socket_address": {"port_value": port}}}} for port in ports]
+        return {"priority": priority, "lb_endpoints": members}
+
+    encoder = Encoder()
+    for groups in ([group(0, 1, 2, 3)], [group(0, 3, 4), group(1, 1, 1)], []):
+        value = {"cluster_name": "a", "endpoints": groups}
+        snapshot = await encoder.encode(Resources(endpoints={"a": value}))
+        assert parse(ENDPOINTS, snapshot[ENDPOINTS]["a"].body) == from_dict(ENDPOINTS, value)
 
 
 @pytest.mark.parametrize(
