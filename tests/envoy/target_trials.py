@@ -38,6 +38,7 @@ from mesh.traffic.route import (
     DirectResponse,
     Forward,
     Mirror,
+    Redirect,
     RouteTable,
     Rule,
     VirtualHost,
@@ -150,6 +151,7 @@ def listeners(servers):
             Rule(DirectResponse(418), matches=conditions),
             at("/status/", retry=RetryPolicy(("retriable-status-codes",), 2, (409,))),
             at("/stall", timeouts=Timeouts(request_s=0.05)),
+            at("/secure", Redirect(scheme="https", port=443)),
             at("/abort", abort=Abort(502)),
             at("/mirror", mirrors=(Mirror("b"),)),
             at("/limit", rate_limit=RateLimit(1, 1, 3600.0)),
@@ -270,6 +272,13 @@ def test_a_request_without_a_jwt_matches_only_inverted_conditions_on_claims(worl
 def test_an_http2_client_reaches_an_http1_application(world, name, server):
     with contextlib.closing(connect("127.0.0.1", world.ports[name])) as client:
         assert json.loads(client.answer(client.ask()).body)["server"] == server
+
+
+@pytest.mark.parametrize(("host", "location"), [("api", "https://api/secure"), ("api:81", "https://api:443/secure")])
+def test_a_redirect_omits_the_default_port_unless_the_request_has_another(world, host, location):
+    with socket.create_connection(("127.0.0.1", world.ports["routes"]), TIMEOUT_S) as sock:
+        sock.sendall(f"GET /secure HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        assert f"location: {location}\r\n".encode() in Peer(sock).read_head()
 
 
 def test_retries_follow_the_route_and_the_applications_headers(world):
