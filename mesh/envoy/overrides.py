@@ -122,7 +122,7 @@ def _override_cluster(builder: Builder, config: Mapping[str, object], key: str, 
     generated = builder.clusters.get(name)
     if generated is None or (given := parse_override(builder, config, key)) is None:
         return
-    tls = {field: generated[field] for field in ("transport_socket", "transport_socket_matches") if field in generated}
+    tls: Json = {field: value for field, value in generated.items() if field.startswith("transport_socket")}
     if tls:
         given.pop("transport_socket_matches", None)
     for one in builder.clusters.keys() & {name, GRPC_PREFIX + name}:
