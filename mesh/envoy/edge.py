@@ -20,13 +20,14 @@ _FORWARDED_FOR: Final = "x-forwarded-for"
 _UNDERSCORES: Final = {"reject": "REJECT_REQUEST", "drop": "DROP_HEADER", "allow": "ALLOW"}
 
 # As `mesh.proxy.edge_hosts`. Virtual hosts cannot express this: one of them may lie below another chain's wildcard.
+# Envoy's routes ignore whatever follows the colon, even if that is no number.
 _SCRIPT: Final = """\
 local is_own, challenges = {%s}, {%s}
 function envoy_on_request(handle)
   local headers = handle:headers()
   local proof = challenges[headers:get(":path") or ""]
   if proof then handle:respond({[":status"] = "200", ["content-type"] = "application/octet-stream"}, proof) end
-  local host = (headers:get(":authority") or ""):lower():gsub(":%%d*$", ""):gsub("%%.+$", "")
+  local host = (headers:get(":authority") or ""):lower():gsub(":[^%%]]*$", ""):gsub("%%.+$", "")
   local found, dot = is_own[host], host:find(".", 1, true)
   while found == nil and dot do
     found, dot = is_own["*" .. host:sub(dot)], host:find(".", dot + 1, true)

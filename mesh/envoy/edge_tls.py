@@ -1,5 +1,7 @@
 """TLS termination at a gateway, with certificates from outside the mesh."""
 
+import hashlib
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -20,7 +22,7 @@ _CIPHER_SUITES: Final = frozenset(
 _LEGACY_SUITES: Final = sorted(
     (one for one in _CIPHER_SUITES if "ECDHE" in one), key=lambda one: (one[-4:] == "-SHA", one)
 )
-_SAN_TYPES: Final = ("DNS", "URI", "IP_ADDRESS", "EMAIL")
+_CRL_HEADER: Final = "-----BEGIN X509 CRL-----"
 
 
 def terminated_downstream(builder: Builder, name: str, tls: TerminatedTls, alpn: Sequence[str]) -> Json | None:
@@ -37,16 +39,34 @@ def terminated_downstream(builder: Builder, name: str, tls: TerminatedTls, alpn:
     if options.client_auth == "none":
         return downstream_socket(common, requires_certificate=False, resumes=True)
     revoked = [one.crl_pem for one in cas if one.crl_pem]
-    names = [{"san_type": kind, "matcher": {"exact": one}} for one in options.client_names for kind in _SAN_TYPES]
+    lists = sum((one.ca_pem + one.crl_pem).count(_CRL_HEADER) for one in cas)
+    if options.client_auth == "optional" and (options.client_names or options.client_hashes):
+        builder.approximate("optional client certificates with names or hashes", "a certificate is required")
     context = present(
         trusted_ca=inline([one.ca_pem for one in cas]),
         crl=revoked and inline(revoked),
-        only_verify_leaf_cert_crl=bool(revoked),
-        match_typed_subject_alt_names=names,
+        # Envoy rejects a certificate whose issuer has no list, so it takes two lists to pass with a revoked CA.
+        only_verify_leaf_cert_crl=lists == 1,
+        match_typed_subject_alt_names=[matcher for one in options.client_names for matcher in _name_matchers(one)],
         verify_certificate_hash=list(options.client_hashes),
     )
     common["validation_context_sds_secret_config"] = sds(add_validation(builder, f"{name}/clients", context))
     return downstream_socket(common, requires_certificate=options.client_auth == "required")
+
+
+def client_policy_digest(tls: TerminatedTls | None) -> str:
+    """Return a string that changes with the client certificates that a chain accepts."""
+    if tls is None or tls.options.client_auth == "none":
+        return ""
+    cas = (one.ca_pem + one.crl_pem for one in tls.client_cas)
+    parts = (tls.options.client_auth, *tls.options.client_names, *tls.options.client_hashes, *cas)
+    return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]
+
+
+def _name_matchers(name: str) -> list[Json]:
+    """Return the matchers for a client's name. With `exact`, Envoy would accept a wildcard that covers a DNS name."""
+    dns = {"san_type": "DNS", "matcher": {"safe_regex": {"regex": f"(?i){re.escape(name)}"}}}
+    return [dns, *({"san_type": kind, "matcher": {"exact": name}} for kind in ("URI", "IP_ADDRESS", "EMAIL"))]
 
 
 def _parameters(builder: Builder, options: TlsOptions) -> Json | None:

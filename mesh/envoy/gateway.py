@@ -10,7 +10,7 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.chain_matcher import DIRECT_SOURCE, SOURCE, by_server_name, chain, first, has_address
 from mesh.envoy.clusters import add_cluster
 from mesh.envoy.edge import edge_filters, edge_settings
-from mesh.envoy.edge_tls import terminated_downstream
+from mesh.envoy.edge_tls import client_policy_digest, terminated_downstream
 from mesh.envoy.http import connection_manager
 from mesh.envoy.inbound import client_cert_settings
 from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_limit
@@ -49,7 +49,7 @@ def add_gateway(builder: Builder, listener: GatewayListener) -> None:
         filters.insert(0, _PROXY_PROTOCOL)
         builder.approximate("the PROXY protocol beside direct clients", "only the trusted proxies can connect")
     if policy.requests_per_client or policy.connections_per_client_max not in (0, CONNECTIONS_PER_CLIENT_MAX):
-        builder.approximate("the limits for each client of a gateway", "only the listener's connection limit applies")
+        builder.approximate("the limits for each client of a gateway", "only max_inbound_connections applies")
     if "matcher" not in outcome:  # Envoy selects a named chain only through a matcher
         outcome = first([([has_address(("0.0.0.0/0", "::/0"), SOURCE)], outcome)], outcome)
     fields = present(filter_chain_matcher=outcome["matcher"], listener_filters=filters)
@@ -90,7 +90,7 @@ class _Chains:
             return chain(_CLOSED)
         authorization = authorization_filters(builder, name, config)
         # Envoy drains a chain whose name changes, which ends the calls of a caller that has lost its access.
-        revision = f"{name}/{builder.options.revocations.get(name, 0)}"
+        revision = f"{name}/{builder.options.revocations.get(name, 0)}/{client_policy_digest(own.tls)}"
         if own.protocol == "http":
             return self._add(revision, config, transport, [self._manager(name, config, authorization)])
         if own.sni_routing is not None:

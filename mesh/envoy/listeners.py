@@ -23,9 +23,12 @@ def add_listener(
     """Add a listener, and return its full name, which is `name:address:port`. `fields` are further fields of it."""
     name, keepalive = f"{name}:{address}:{port}", keepalive_of(builder.sidecar.connection_defaults)
     probes = ((1, 9, 1), (6, 4, keepalive.idle_s), (6, 5, keepalive.interval_s), (6, 6, keepalive.probes))
+    bound = socket_address(address, port)
+    if address == "::":  # the workers accept IPv4 there too
+        bound["socket_address"]["ipv4_compat"] = True
     builder.listeners[name] = {
         "name": name,
-        "address": socket_address(address, port),
+        "address": bound,
         "traffic_direction": direction.upper(),
         "filter_chains": list(chains),
         # Linux's SO_KEEPALIVE, TCP_KEEPIDLE, TCP_KEEPINTVL and TCP_KEEPCNT, which accepted sockets inherit.

@@ -106,5 +106,19 @@ def test_a_host_that_needs_a_client_certificate_is_not_served_on_another_hosts_c
     )
     mesh.wait(443, host="shop.example", tls=browser(ca))
     mesh.wait(443, host="a.api.example", tls=browser(ca, ca.issue("partner.example")))
-    for host in ("a.api.example", "A.api.example.:443"):
+    for host in ("a.api.example", "A.api.example.:443", "a.api.example:x"):
         assert mesh.request(443, host=host, sni="shop.example", tls=browser(ca)).status == 421
+
+
+def test_a_clients_name_is_compared_exactly(mesh):
+    ca = ExternalCa()
+    served = ca.issue("shop.example")
+    tls = {"mode": "MUTUAL", "credentialName": "shop", "subjectAltNames": ["a.partner.example"]}
+    mesh.gateway("names", **SELECTOR)
+    mesh.apply(
+        secret(served.chain_pem, served.key_pem, ca_crt=ca.bundle.ca_pem),
+        gateway(server(443, "HTTPS", ["*"], "shop", tls=tls)),
+        routes("site", ["shop.example"], to("web")),
+    )
+    mesh.wait(443, host="shop.example", tls=browser(ca, ca.issue("a.partner.example")))
+    assert not mesh.request(443, host="shop.example", tls=browser(ca, ca.issue("*.partner.example"))).backend

@@ -1,0 +1,46 @@
+"""Client certificates and addresses of a gateway in Envoy. `tests/envoy` tries gateways with traffic."""
+
+import pytest
+from msgspec.structs import replace
+
+from mesh.envoy.options import Options
+from mesh.envoy.render import render
+from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TerminatedTls
+from mesh.traffic.credentials import Credential
+from mesh.traffic.edge import TlsOptions
+
+CRL = "-----BEGIN X509 CRL-----\n-----END X509 CRL-----\n"
+MUTUAL = TerminatedTls((Credential("chain", "key"),), (Credential(ca_pem="ca"),), TlsOptions(client_auth="required"))
+
+
+def rendered(address="10.0.0.1", **changes):
+    listener = GatewayListener(address, 443, 443, (FilterChain("shop", "http", tls=replace(MUTUAL, **changes)),))
+    own = SidecarConfig("edge", "edge", "dc1", "x.consul", "spiffe://x.consul/ns/default/dc/dc1/svc/edge", "", "", ())
+    return render(replace(own, gateway=(listener,)), Options())
+
+
+@pytest.mark.parametrize(
+    ("changes", "drains"),
+    [
+        ({"client_cas": (Credential(ca_pem="other"),)}, True),
+        ({"client_cas": (Credential(ca_pem="ca", crl_pem=CRL),)}, True),
+        ({"options": replace(MUTUAL.options, client_names=("partner.example",))}, True),
+        ({"options": replace(MUTUAL.options, client_hashes=("ab" * 32,))}, True),
+        ({"certificates": (Credential("renewed", "key"),)}, False),
+    ],
+)
+def test_other_rules_for_client_certificates_drain_the_open_connections(changes, drains):
+    assert (rendered(**changes).listeners != rendered().listeners) == drains
+
+
+@pytest.mark.parametrize(("lists", "checks_cas"), [(1, False), (2, True)])
+def test_a_revoked_intermediate_ca_is_checked_whenever_its_clients_could_pass(lists, checks_cas):
+    secrets = rendered(client_cas=(Credential(ca_pem="ca", crl_pem=CRL * lists),)).secrets.values()
+    [context] = [one["validation_context"] for one in secrets if "crl" in one.get("validation_context", ())]
+    assert ("only_verify_leaf_cert_crl" not in context) == checks_cas
+
+
+@pytest.mark.parametrize(("address", "accepts_ipv4"), [("::", True), ("::1", False)])
+def test_the_unspecified_ipv6_address_accepts_ipv4_too(address, accepts_ipv4):
+    [listener] = rendered(address).listeners.values()
+    assert listener["address"]["socket_address"].get("ipv4_compat", False) == accepts_ipv4
