@@ -9,6 +9,7 @@ from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy
 from agent.sidecars.registrations import LocalServices
 from mesh.errors import Unreachable
 from mesh.model.catalog import Proxy, Service
+from mesh.model.owners import socket_namespace
 from mesh.proxy.sidecar_config import ListenerKey, SidecarConfig, WorkerConfig
 
 
@@ -32,7 +33,7 @@ class DividedPlane:
         self._services = services
         self._with_defaults = with_defaults
         self._serves = serves
-        self._on_workers: set[str] = set()
+        self._on_workers: dict[str, str] = {}  # the network namespace of each sidecar
         self._published: dict[str, ExternalProxy] = {}
         self._settings = WorkerConfig(0)
 
@@ -73,8 +74,16 @@ class DividedPlane:
         others: list[SidecarConfig] = []
         for sidecar in config.sidecars:
             proxy_id = sidecar.proxy_id
-            if self._registration(proxy_id) is not None:
-                (others if self._external.owners.is_external(proxy_id) else own).append(sidecar)
+            if (service := self._registration(proxy_id)) is not None:
+                # An external proxy may name any namespace, which the workers must not enter after a new registration.
+                is_outdated = sidecar.network_namespace not in (
+                    socket_namespace(service),
+                    self._on_workers.get(proxy_id),
+                )
+                if self._external.owners.is_external(proxy_id):
+                    others.append(sidecar)
+                elif not is_outdated:
+                    own.append(sidecar)
             elif proxy_id in self._published:  # a deregistered proxy drains with its last owner
                 others.append(sidecar)
             elif proxy_id in self._on_workers:
@@ -86,7 +95,7 @@ class DividedPlane:
         except Unreachable:
             self._publish(config, others)  # a new deny must reach Envoy even while the workers are down
             raise
-        self._on_workers = {sidecar.proxy_id for sidecar in own}
+        self._on_workers = {sidecar.proxy_id: sidecar.network_namespace for sidecar in own}
         self._publish(config, others)
         return taken
 

@@ -172,6 +172,14 @@ async def test_a_proxy_moves_between_its_owners():
     assert moves == [True, False]
 
 
+async def test_the_namespace_that_an_external_proxy_named_never_reaches_a_worker():
+    agent = await started(None, meshed(config={"owner": "external", "network_namespace": "other-pod"}))
+    await agent.configure("web", network_namespace="other-pod")
+    await agent.state.add_service(meshed(), source="config")
+    assert await agent.configure("web", network_namespace="other-pod") == ([], [])
+    assert await agent.configure("web") == ([WEB], [])
+
+
 async def test_a_deregistered_external_proxy_drains_without_ever_reaching_a_worker():
     agent = await started(None, meshed(**NOMAD), meshed("api", **NOMAD))
     assert await agent.configure("web") == ([], [WEB])
