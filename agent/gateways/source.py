@@ -35,6 +35,7 @@ from mesh.gateways.sockets import Member
 from mesh.jwt.rules import KeySource
 from mesh.model.catalog import EDGE_KINDS, Proxy, Service
 from mesh.model.destinations import is_local
+from mesh.model.owners import is_run_by_nomad
 from mesh.model.query import Asks, ListServiceHealth
 from mesh.model.scopes import GATEWAYS
 from mesh.names import fold
@@ -207,7 +208,8 @@ class EdgeSource:
         result = await _computed(config, partial(self._renderer.render, facts, former))
         self._follow_keys(result.key_sources)
         proxy = without_waiting(result.config, former, self._backends.late)
-        proxy = with_ready_listener(proxy, public_address(own, service.proxy), service.port)
+        if not is_run_by_nomad(service):  # its registered address is the host's; its bootstrap has /ready
+            proxy = with_ready_listener(proxy, public_address(own, service.proxy), service.port)
         warnings = (*map(self._host.key_sets.problem, result.key_sources), self._certificates.namespace_problem(key))
         expired = self._host.credentials.expired(service.service_id)
         others = (one for one in self._host.credentials.problems(service.service_id) if one not in expired.values())

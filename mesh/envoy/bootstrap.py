@@ -10,6 +10,7 @@ from mesh.envoy.bootstrap_keys import HostPort, invalid, ip_and_port, object_of,
 from mesh.envoy.bootstrap_stats import stats_fields
 from mesh.envoy.proto import ADS, extension, present, socket_address, typed
 from mesh.envoy.resources import Json
+from mesh.errors import InvalidRequest
 
 AGENT_CLUSTER: Final = "local_agent"
 _ADMIN_CLUSTER: Final = "self_admin"
@@ -78,6 +79,8 @@ def bootstrap(arguments: BootstrapArguments, config: Mapping[str, object]) -> Js
     clusters = [_agent_cluster(arguments.agent)]
     if listeners:
         host, port = arguments.admin
+        if not port:
+            raise InvalidRequest("the listeners for metrics and /ready need a port other than 0 in -admin-bind")
         clusters.append(_cluster(_ADMIN_CLUSTER, socket_address(_reachable(host), port)))
     if arguments.prometheus.backend_port:
         clusters.append(_cluster(_PROMETHEUS_CLUSTER, socket_address("127.0.0.1", arguments.prometheus.backend_port)))

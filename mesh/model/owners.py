@@ -26,6 +26,11 @@ def registered_owner(service: Service) -> Owner:
     return "external" if given == "external" or (given != "worker" and _is_from_nomad(service)) else "worker"
 
 
+def is_run_by_nomad(service: Service) -> bool:
+    """Return whether a proxy is an Envoy in one of Nomad's allocations."""
+    return _is_from_nomad(service) and registered_owner(service) == "external"
+
+
 def socket_namespace(service: Service) -> str:
     """Return the name of the network namespace in which a proxy listens, or "" for that of the agent.
 
@@ -34,5 +39,4 @@ def socket_namespace(service: Service) -> str:
     """
     if service.proxy is None:
         return ""
-    is_allocation = _is_from_nomad(service) and registered_owner(service) == "external"
-    return service.proxy.network_namespace or (f"nomad:{service.service_id}" if is_allocation else "")
+    return service.proxy.network_namespace or (f"nomad:{service.service_id}" if is_run_by_nomad(service) else "")

@@ -39,7 +39,7 @@ from mesh.proxy.sidecar_config import (
     SniRouting,
     TargetConfig,
 )
-from mesh.proxyconfig.endpoints import endpoint_of, ip_address, matching_instances
+from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.gateway_settings import networks_in
@@ -53,7 +53,6 @@ from mesh.traffic.policy import LoadBalancing, Probation
 CHAIN_NAME: Final = "mesh"
 LOCAL_NETWORKS: Final = "local_networks"  # the key in Proxy.Config
 
-_BIND_ADDRESSES: Final = "envoy_gateway_bind_addresses"
 _SERVERS: Final = "consul"  # reserved, so no mesh service has this target name
 _LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1/128")
 # The limits are for all callers together. The connect timeout leaves time for a second attempt within a caller's 5 s.
@@ -252,27 +251,11 @@ def _hop(
 
 
 def _listeners(own: SidecarFacts, chain: FilterChain, warnings: list[str]) -> tuple[GatewayListener, ...]:
-    """Return the listeners on the registered port, and on the other addresses that the settings ask for."""
+    """Return the gateway's listeners. Its settings may have the names that Consul once used for mesh gateways."""
     service, proxy = own.service, own.service.proxy
     assert proxy is not None
     config = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): value for key, value in proxy.config.items()}
     config |= proxy.config  # Consul's current name for a key precedes its former one
-    given, others = LenientTable(config), []
-    if given.flag("envoy_gateway_bind_tagged_addresses"):
-        for tag, one in service.tagged_addresses.items():
-            if address := ip_address(one.address):
-                others.append((address, one.port or service.port))
-            else:
-                warnings.append(f"the gateway does not listen on its tagged address {tag}, which is no IP address")
-    named = given.table(_BIND_ADDRESSES)
-    without_port = dict(named.plain())
-    for name in named.plain():
-        entry = named.table(name)
-        address = ip_address(entry.text("address") or entry.text("Address"))
-        port = entry.count("port") or entry.count("Port")
-        if address and port:
-            others.append((address, port))
-            del without_port[name]
-    proxy = replace(proxy, config=config | {_BIND_ADDRESSES: without_port})
+    proxy = replace(proxy, config=config)
     own = dataclasses.replace(own, service=replace(service, proxy=proxy))
-    return registered_port_listeners(own, (chain,), warnings, others)
+    return registered_port_listeners(own, (chain,), warnings)

@@ -8,6 +8,7 @@ import pytest
 from tests.manual.pages import DEFAULT_HOST, Command, File, all_examples
 from tests.manual.setups import nomad
 from tests.support.needs import needs
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.e2e, needs("ip", "iptables", "jq", "nomad", "envoy", as_root=True)]
 
@@ -37,7 +38,7 @@ def get(shell, path):
 
 
 def test_the_host_has_no_port_of_the_job_and_no_worker(shell):
-    sidecars = [one for one in get(shell, "/v1/agent/services").values() if one.get("Kind")]
+    sidecars = [one for one in get(shell, "/v1/agent/services").values() if one.get("Kind") == "connect-proxy"]
     listening = set(map(int, re.findall(r":(\d+) ", shell.require("ss -Hltn"))))
     assert len(sidecars) == 2
     assert 8502 in listening
@@ -48,7 +49,7 @@ def test_the_host_has_no_port_of_the_job_and_no_worker(shell):
 def test_each_service_has_logged_in_and_has_a_token_for_its_own_name(shell):
     tokens = [one for one in get(shell, "/v1/acl/tokens") if one.get("AuthMethod") == "nomad-workloads"]
     names = {tuple(identity["ServiceName"] for identity in one["ServiceIdentities"]) for one in tokens}
-    assert names == {("api",), ("web",)}
+    assert names == {("api",), ("edge",), ("web",)}
 
 
 def test_the_denied_call_depends_only_on_its_intention(shell):
@@ -58,7 +59,9 @@ def test_the_denied_call_depends_only_on_its_intention(shell):
     shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["curl: (5..."]))
 
 
-def test_both_envoys_accept_their_configuration(shell):
-    rows = get(shell, "/v1/agent/proxy/status")
-    assert [(one["Owner"], one["Serving"], one["Problems"]) for one in rows] == [("external", True, [])] * 2
+def test_all_envoys_accept_their_configuration(shell):
+    def states():
+        return [(one["Owner"], one["Serving"], one["Problems"]) for one in get(shell, "/v1/agent/proxy/status")]
+
+    wait_until(lambda: states() == [("external", True, [])] * 3, why=lambda: str(states()))
     assert "Envoy rejected" not in shell.require("cat mesh.log")

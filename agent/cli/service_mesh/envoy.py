@@ -30,6 +30,7 @@ from agent.net.addresses import Address
 from mesh.envoy.bootstrap import BootstrapArguments, PrometheusOptions, bootstrap
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND
+from mesh.model.summary import EXTERNAL_SOURCE
 
 Flags = dict[str, Any]  # by the name of the parameter
 
@@ -205,7 +206,7 @@ def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_ask: bool) -> B
         proxy_id=proxy["ID"],
         service=proxy.get("Proxy", {}).get("DestinationServiceName") or proxy["Service"],
         agent=agent_address(api, flags["grpc_addr"], ca_pem, may_ask=may_ask),
-        admin=_bound("-admin-bind", flags["admin_bind"]),
+        admin=_admin_address(flags["admin_bind"]),
         token=client.acl_token(),
         datacenter=proxy.get("Datacenter", ""),
         admin_access_log_path=flags["admin_access_log_path"],
@@ -226,12 +227,21 @@ def _bound(flag: str, text: str, *, default_port: int | None = None) -> Address:
     return resolved(flag, host), port
 
 
+def _admin_address(text: str) -> Address:
+    """Parse -admin-bind. With port 0, Envoy chooses a free port."""
+    if text.endswith(":0"):
+        return _bound("-admin-bind", text.removesuffix(":0") or "localhost", default_port=0)
+    return _bound("-admin-bind", text)
+
+
 def _ready_address(flags: Flags, proxy: Registered) -> Address | None:
     if flags["envoy_ready_bind_port"]:
         return resolved("-envoy-ready-bind-address", flags["envoy_ready_bind_address"]), flags["envoy_ready_bind_port"]
     if proxy.get("Kind") == "ingress-gateway" and flags["address"]:
         address = _bound("-address", flags["address"], default_port=GATEWAY_PORT)
-        return None if address[1] == proxy.get("Port") else address  # the agent configures the registered port
+        is_from_nomad = (proxy.get("Meta") or {}).get(EXTERNAL_SOURCE) == "nomad"
+        if is_from_nomad or address[1] != proxy.get("Port"):  # otherwise the agent configures this listener
+            return address
     return None
 
 

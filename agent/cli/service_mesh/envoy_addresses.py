@@ -100,6 +100,17 @@ def _reported(api: Api, *, may_ask: bool) -> str:
     api.fail("this agent serves no xDS; set `ports { grpc = 8502 }` in its configuration and restart it")
 
 
+def is_bindable(host: str) -> bool:
+    """Return whether `host` is an IP address of this host."""
+    try:
+        family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
+        with socket.socket(family) as sock:
+            sock.bind((host, 0))
+    except (OSError, ValueError):
+        return False
+    return True
+
+
 def require_free(address: Address) -> None:
     """Fail if another program listens on the admin address. Envoy would exit, and leave the proxy without an owner."""
     try:

@@ -5,9 +5,9 @@ from typing import Any, cast
 import click
 
 from agent.cli.common.client import Api, Json, segment
-from agent.cli.service_mesh.envoy_addresses import flag_address
+from agent.cli.service_mesh.envoy_addresses import flag_address, is_bindable
 from agent.net.addresses import join_address
-from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, SIDECAR_KIND
+from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, SIDECAR_KIND, TERMINATING_KIND
 from mesh.model.owners import OWNER
 from mesh.names import fold
 
@@ -72,12 +72,15 @@ def gateway_definition(
     """Return the registration of an external gateway, from the values of the flags."""
     host, port = flag_address("-address", address, default_port=GATEWAY_PORT) if address else ("", GATEWAY_PORT)
     tagged: dict[str, Json] = {"lan": {"Address": host, "Port": port}} if host else {}
+    config: dict[str, Json] = {OWNER: "external"}
+    if not host:  # the check connects to loopback, and the agent's `bind_addr` may be another address
+        config["bind_address"] = "127.0.0.1" if binds else "0.0.0.0"
+    binds_ports = kind in (MESH_GATEWAY_KIND, TERMINATING_KIND)  # the others take their ports from their listeners
     if wan_address:
-        if kind != MESH_GATEWAY_KIND:
-            raise click.UsageError("-wan-address needs -gateway=mesh")
         wan_host, wan_port = flag_address("-wan-address", wan_address, default_port=port)
         tagged["wan"] = {"Address": wan_host, "Port": wan_port}
-    config: dict[str, Json] = {OWNER: "external"}
+        if binds_ports and not binds and is_bindable(host) and is_bindable(wan_host):  # as in Consul
+            config |= {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_tagged_addresses": True}
     checked = host or "127.0.0.1", port
     if binds:
         named: dict[str, Json] = {}
@@ -87,7 +90,8 @@ def gateway_definition(
                 raise click.BadParameter(f"{text!r} is not in the form NAME=IP:PORT", param_hint="-bind-address")
             bind_host, bind_port = flag_address("-bind-address", value, default_port=port)
             named[label] = {"Address": bind_host or "0.0.0.0", "Port": bind_port}
-            checked = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind_host, bind_host), bind_port
+            if binds_ports:  # otherwise the check goes to /ready's port, which is open even without any listener
+                checked = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind_host, bind_host), bind_port
         config |= {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_addresses": named}
     check: Json = {
         "Name": f"{kind} listening",
