@@ -17,6 +17,7 @@ _SAME_IN_ENVOY: Final = (
     "failure_percentage_threshold", "failure_percentage_minimum_hosts", "failure_percentage_request_volume",
     "enforcing_failure_percentage", "enforcing_local_origin_success_rate", "enforcing_failure_percentage_local_origin",
 )  # fmt: skip
+_RING_SIZE_MAX: Final = 1 << 23  # Envoy rejects a cluster with a larger one
 _OUTLIER_TIMES: Final = ("interval", "base_ejection_time", "max_ejection_time", "max_ejection_time_jitter")
 
 # The suspension of `mesh.proxy.failover`: one failed connection ejects an endpoint, and an application's errors do not.
@@ -60,7 +61,10 @@ def _algorithm(policy: LoadBalancing) -> Json:
         case "random":
             return {"lb_policy": "RANDOM"}
         case "ring_hash":
-            sizes = {"minimum_ring_size": policy.ring_size_min, "maximum_ring_size": policy.ring_size_max}
+            sizes = {
+                "minimum_ring_size": min(policy.ring_size_min, _RING_SIZE_MAX),
+                "maximum_ring_size": min(policy.ring_size_max, _RING_SIZE_MAX),
+            }
             return {"lb_policy": "RING_HASH", "ring_hash_lb_config": sizes}
         case "maglev":
             return {"lb_policy": "MAGLEV", "maglev_lb_config": {"table_size": policy.maglev_table_size}}

@@ -4,10 +4,11 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+from mesh.envoy.authorization.logic import all_but, regex
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import HEADERS_MAX, HTTP2_OPTIONS
 from mesh.envoy.listeners import stat_prefix
-from mesh.envoy.proto import ADS, duration, extension, present
+from mesh.envoy.proto import ADS, UINT32_MAX, duration, extension, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import (
     CORS_FILTER,
@@ -32,11 +33,14 @@ _ESCAPED_SLASHES: Final = {
     "unescape": "UNESCAPE_AND_FORWARD",
     "redirect": "UNESCAPE_AND_REDIRECT",
 }
-# Envoy honors x-envoy-* headers only in an internal request. With a trusted hop, it keeps X-Forwarded-Proto.
+# Envoy takes the remote address from X-Forwarded-For, unless that header lists fewer addresses than it must skip.
+_IGNORES_FORWARDED_FOR: Final[Json] = {"xff_num_trusted_hops": UINT32_MAX}
+# Envoy would respond to these with 403. Some clients offer an upgrade to TLS in every request.
+_OTHER_UPGRADES: Final = regex(f"(?i:{all_but(('websocket',))})")
+# Envoy honors x-envoy-* headers only in an internal request. With trusted hops, it keeps X-Forwarded-Proto.
 _TRUSTS_APPLICATION: Final[Json] = {
     "use_remote_address": True,
     "skip_xff_append": True,
-    "xff_num_trusted_hops": 1,
     "preserve_external_request_id": True,
     "internal_address_config": {"cidr_ranges": [{"address_prefix": one, "prefix_len": 0} for one in ("0.0.0.0", "::")]},
 }
@@ -58,7 +62,10 @@ def connection_manager(
         "rds": {"route_config_name": name, "config_source": ADS},
         "http_filters": [*filters, *_routing_filters(builder, config)],
         "http_protocol_options": present(
-            accept_http_10=True, default_host_for_http_10=http.default_authority, enable_trailers=True
+            accept_http_10=True,
+            default_host_for_http_10=http.default_authority,
+            enable_trailers=True,
+            ignore_http_11_upgrade=[_OTHER_UPGRADES],
         ),
         "http2_protocol_options": HTTP2_OPTIONS,
         "common_http_protocol_options": {"max_headers_count": HEADERS_MAX},
@@ -72,6 +79,7 @@ def connection_manager(
         "path_with_escaped_slashes_action": _ESCAPED_SLASHES[http.path_policy.escaped_slashes],
         **logging_fields(builder, config),
         **tracing_fields(builder, config),
+        **(_IGNORES_FORWARDED_FOR if http.edge is None else {}),
         **(_TRUSTS_APPLICATION if http.honors_envoy_headers else {}),
     }
     if config.router.to_application:  # see `mesh.proxy.app_unreachable`

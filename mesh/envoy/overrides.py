@@ -12,6 +12,7 @@ from mesh.envoy.clusters import GRPC_PREFIX, add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import PUBLIC_LISTENER
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
+from mesh.envoy.proto import present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import CORS_FILTER, FAULT_FILTER, ROUTE_LIMIT_FILTER
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
@@ -114,7 +115,14 @@ def _secured_manager(network_filter: Json, generated: Json) -> Json:
     theirs = list(manager.get("http_filters") or ())
     # Rules must see the path that the application gets.
     paths = {key: generated[key] for key in ("normalize_path", "merge_slashes", "path_with_escaped_slashes_action")}
-    return _with_settings(network_filter, {**paths, "http_filters": [*ours, *theirs]})
+    # The filters of an upgrade replace all of `http_filters`.
+    upgrades = [
+        {**one, "filters": [*ours, *one["filters"]]} if one.get("filters") else one
+        for one in map(fields_of, manager.get("upgrade_configs") or ())
+    ]
+    return _with_settings(
+        network_filter, {**paths, "http_filters": [*ours, *theirs], **present(upgrade_configs=upgrades)}
+    )
 
 
 def _override_cluster(builder: Builder, config: Mapping[str, object], key: str, name: str) -> None:

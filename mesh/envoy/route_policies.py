@@ -5,6 +5,7 @@ from typing import Final
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.matchers import header_matcher, string_matcher
+from mesh.envoy.operators import envoy_format
 from mesh.envoy.proto import duration, extension, fraction, present, typed
 from mesh.envoy.resources import Json
 from mesh.http.fields import IDEMPOTENT_METHODS
@@ -27,12 +28,15 @@ _FAILOVER_LEVELS: Final = 3  # the priority levels that one request can pass thr
 _LIMIT_STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431, *range(500, 509), 510, 511))
 
 
-def header_changes(request: HeaderEdits, response: HeaderEdits) -> Json:
+def header_changes(builder: Builder, request: HeaderEdits, response: HeaderEdits) -> Json:
     """Return the fields that change headers, which a weighted cluster, a route, a host and a table have in common."""
     fields: Json = {}
     for direction, edits in (("request", request), ("response", response)):
-        added = [added_header(*pair) for pair in edits.set]
-        added += (added_header(*pair, action="APPEND_IF_EXISTS_OR_ADD") for pair in edits.add)
+        added = [added_header(name, envoy_format(builder, value)) for name, value in edits.set]
+        added += (
+            added_header(name, envoy_format(builder, value), action="APPEND_IF_EXISTS_OR_ADD")
+            for name, value in edits.add
+        )
         # Envoy keeps the caller's own header if the new value turns out to be empty.
         stale = (name for name, value in edits.set if not value or ("%" in value and name not in value.lower()))
         fields[f"{direction}_headers_to_add"] = added

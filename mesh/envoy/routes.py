@@ -50,7 +50,7 @@ def add_routes(builder: Builder, name: str, config: ListenerConfig) -> None:
         "virtual_hosts": [routes.virtual_host(host, host.name or name) for host in hosts],
         "ignore_port_in_host_matching": True,
         "max_direct_response_body_size_bytes": _BODY_BYTES_MAX,
-        **header_changes(request, response),
+        **header_changes(builder, request, response),
     }
 
 
@@ -70,13 +70,13 @@ class _Routes:
             "name": name,
             "domains": [domain.lower() for domain in host.domains],
             "routes": [route for rule in host.rules for route in self._routes(rule)],
-            **header_changes(host.request_headers, host.response_headers),
+            **header_changes(self._builder, host.request_headers, host.response_headers),
         }
 
     def _routes(self, rule: Rule) -> Iterator[Json]:
         common = {
             **present(name=rule.name, typed_per_filter_config=filter_settings(self._builder, rule)),
-            **header_changes(rule.request_headers, rule.response_headers),
+            **header_changes(self._builder, rule.request_headers, rule.response_headers),
         }
         for written in rule.matches or (RouteMatch(),):
             match = decide(normalized_match(written), self._listener)
@@ -153,7 +153,7 @@ class _Routes:
         clusters = []
         is_shared = not any(one.host_rewrite for one in served)  # in Envoy, the route's rewrite overrides a cluster's
         for one in served:
-            fields = header_changes(one.request_headers, one.response_headers)
+            fields = header_changes(self._builder, one.request_headers, one.response_headers)
             if not is_shared and (host := one.host_rewrite or host_rewrite):
                 original = added_header("x-envoy-original-host", "%REQ(:authority)%")  # Envoy adds it only for a route
                 fields["request_headers_to_add"] = [*fields.get("request_headers_to_add", ()), original]

@@ -1,12 +1,12 @@
 """Access logs and tracing. Besides its configured log, each listener reports its traffic to the agent over gRPC."""
 
-import re
 from collections.abc import Iterable
 from typing import Final, Literal
 
 import msgspec
 
 from mesh.envoy.builder import Builder
+from mesh.envoy.operators import WITHOUT_QUERY, envoy_format
 from mesh.envoy.proto import extension
 from mesh.envoy.resources import Json
 from mesh.proxy.access_log.formats import JSON_PRESETS, TEXT_PRESETS
@@ -20,8 +20,6 @@ LogName = Literal["inbound", "anonymous", "outbound", "edge"]
 _AGENT_CLUSTER: Final = "local_agent"  # in the bootstrap
 _BATCH_BYTES: Final = 256 * 1024  # some 300 entries; Envoy also sends them once a second
 _STREAMS: Final = {"/dev/stdout": "Stdout", "/dev/stderr": "Stderr", "otlp": "Stdout"}
-_NEAREST_OPERATORS: Final = {"POLICY_DECISION": "RESPONSE_CODE_DETAILS", "SOURCE_SERVICE": "DOWNSTREAM_PEER_URI_SAN"}
-_MESH_OPERATOR: Final = re.compile(rf'(?<=[%"])({"|".join(_NEAREST_OPERATORS)})(?=[%:"\\])')
 
 
 def logging_fields(builder: Builder, config: ListenerConfig) -> Json:
@@ -70,23 +68,21 @@ def _agent_log(key: str, name: LogName, *, http: bool) -> Json:
 
 
 def _configured_log(builder: Builder, log: AccessLogConfig) -> Json:
-    def nearest(operator: re.Match[str]) -> str:
-        instead = _NEAREST_OPERATORS[operator[0]]
-        builder.approximate(f"the access log operator %{operator[0]}%", f"Envoy logs %{instead}%")
-        return instead
-
     def translated(value: object) -> object:
         if isinstance(value, dict):
             return {key: translated(one) for key, one in value.items()}
         if isinstance(value, list):
             return [translated(one) for one in value]
-        return _MESH_OPERATOR.sub(nearest, value) if isinstance(value, str) else value
+        return envoy_format(builder, value) if isinstance(value, str) else value
 
     if log.json_format:
         layout = {"json_format": translated(msgspec.json.decode(JSON_PRESETS.get(log.json_format, log.json_format)))}
     else:
         text = TEXT_PRESETS.get(log.text_format, log.text_format).removesuffix("\n") + "\n"
         layout = {"text_format_source": {"inline_string": translated(text)}}
+    if WITHOUT_QUERY in log.json_format + log.text_format:
+        formatter = extension("envoy.formatter.req_without_query", "formatter.req_without_query.v3.ReqWithoutQuery")
+        layout["formatters"] = [formatter]
     if log.path == "otlp":
         builder.approximate("access logs over OTLP", "Envoy writes them to its standard output")
     if stream := _STREAMS.get(log.path):

@@ -3,17 +3,22 @@
 import contextlib
 import socket
 import ssl
+import time
 
 import pytest
 
 from mesh.authz import SourceRule
 from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
+from mesh.jwt.rules import USUAL_PLACES, TokenPlace, TokenRule
 from mesh.model.permission import Permission
-from mesh.proxy.sidecar_config import InboundListener
+from mesh.proxy.sidecar_config import LOCAL_APPLICATION, AccessLogConfig, InboundListener
+from mesh.traffic.effective import forward_all
 from mesh.traffic.policy import RateLimit
+from mesh.traffic.route import HeaderEdits, RouteTable, VirtualHost
 from tests.interop.envoy_logs import Backend
 from tests.support.envoy_peer import LIMIT_S
 from tests.support.envoy_static import serving
+from tests.support.issuers import ISSUER, jwks, token
 from tests.support.loopback import free_ports
 from tests.support.needs import needs
 from tests.support.port_mesh import client_hello
@@ -134,3 +139,44 @@ def test_the_application_gets_only_a_verified_identity_and_no_more_requests_than
         assert anonymous.startswith(b"HTTP/1.1 200")
         assert b"cert" not in anonymous
         assert call(tmp_path, port, "web", REQUEST).startswith(b"HTTP/1.1 429")
+
+
+def test_the_application_gets_no_unverified_jwt_no_claimed_address_and_no_other_upgrade(tmp_path, application):
+    (port,), valid = free_ports(1), token(at_s=int(time.time())).decode()
+    edits = HeaderEdits(set=(("x-from", "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT:40%%REQ(a?b?c)%"),))
+    routes = RouteTable((VirtualHost((forward_all(LOCAL_APPLICATION),)),), request_headers=edits)
+    rule = TokenRule(issuer=ISSUER, keys=jwks(), keeps=True, places=(*USUAL_PLACES, TokenPlace("cookie", "id")))
+    heads = []
+
+    def record(peer):
+        heads.append(peer.read_head())
+        peer.send(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: %d\r\n\r\n%b" % (len(heads[-1]), heads[-1]))
+
+    inbound = listener(port, application(record), "http", default_allow=True, routes=routes, tokens=(rule,))
+    log = AccessLogConfig(str(tmp_path / "access.log"), text_format="%REQ_WITHOUT_QUERY(:PATH):9% %PROTOCOL:4%")
+
+    def get(target, *headers):
+        head = "".join(f"{one}\r\n" for one in (f"GET {target} HTTP/1.1", "host: api", "connection: close", *headers))
+        return call(tmp_path, port, "web", f"{head}\r\n".encode()).decode()
+
+    with serving(tmp_path, CA.sidecar("api", inbound=inbound, access_log=log)):
+        assert "x-from: 127.0.0.1\r\n" in get("/", "x-forwarded-for: 192.0.2.1")
+        ignored = get("/", "connection: upgrade", "upgrade: TLS/1.2")
+        assert (ignored[:12], "TLS" in ignored) == ("HTTP/1.1 200", False)
+        get("/", "connection: upgrade", "upgrade: WebSocket")
+        assert b"upgrade: websocket" in heads[-1].lower()
+        for request in (
+            ("/", f"authorization: bearer {valid}"),
+            ("/", "authorization: Basic eDp5"),
+            (f"/?access_token={valid}&my_access_token=x",),
+            ("/", f"cookie: sid=x; id={valid}; uid=x"),
+        ):
+            assert get(*request).startswith("HTTP/1.1 200"), request
+        for request in (
+            ("/", "authorization: BeaRer a.b.c"),
+            ("/", "authorization: Basic eDp5", "authorization: BeaRer a.b.c"),
+            (f"/?access_token={valid}&access_token=a.b.c",),
+            ("/", f"cookie: id={valid}; id=a.b.c"),
+            ("/", f"cookie: id={valid}", "cookie: id=a.b.c"),
+        ):
+            assert get(*request).startswith(("HTTP/1.1 401", "HTTP/1.1 403")), request

@@ -11,7 +11,7 @@ from typing import Final
 
 from mesh.envoy.authorization.callers import CallerConditions, Cluster
 from mesh.envoy.authorization.denials import Denial, Denials
-from mesh.envoy.authorization.jwt import jwt_authentication
+from mesh.envoy.authorization.jwt import jwt_authentication, unverified_jwt
 from mesh.envoy.authorization.logic import Condition, any_of, negation
 from mesh.envoy.authorization.requests import REPEATED, RequestConditions
 from mesh.envoy.authorization.server_first import admitted_identities
@@ -79,6 +79,7 @@ def _configurations(
     callers = CallerConditions(clusters, approximations)
     requests = RequestConditions(approximations, told | taken, is_edge=is_edge)
     denials = list(Denials(config, callers, requests, http=http))
+    denials.append(Denial("unverified JWT", unverified_jwt(tokens, requests)))
     if is_strict:  # plaintext connections of a formerly permissive listener stay open while they drain
         denials.append(Denial("mTLS is required", negation(callers.has_certificate)))
     rules = present(

@@ -9,11 +9,15 @@ from typing import Final
 import msgspec
 
 from mesh.envoy.authorization.claims import payload_key
+from mesh.envoy.authorization.logic import Condition, all_of, any_of, literal, negation, regex
+from mesh.envoy.authorization.requests import RequestConditions, header
 from mesh.envoy.proto import present
 from mesh.envoy.resources import Json
 from mesh.errors import ConfigError
 from mesh.jwt.keys import read_keys
-from mesh.jwt.rules import TokenRule
+from mesh.jwt.rules import TokenPlace, TokenRule
+from mesh.model.match import NamedMatch, StringMatch
+from mesh.model.permission import Permission
 
 _PUBLIC_FIELDS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y")
 # Envoy rejects an empty JWKS. No JWT has this key's algorithm, so every JWT fails.
@@ -46,6 +50,33 @@ def jwt_authentication(rules: Sequence[TokenRule], *, routes_by_claims: bool) ->
     return {"providers": providers, "rules": [{"match": {"prefix": ""}, "requires": requires}]}
 
 
+def unverified_jwt(rules: Sequence[TokenRule], requests: RequestConditions) -> Condition:
+    """Return the condition that the application would get a JWT that the filter has overlooked.
+
+    Envoy compares a prefix case-sensitively, and reads only the first query parameter or cookie of a name.
+    """
+    places = dict.fromkeys(place for rule in rules if rule.refuses for place in rule.places)
+    return any_of(_overlooked(place, requests) for place in places)
+
+
+def _overlooked(place: TokenPlace, requests: RequestConditions) -> Condition:
+    name = literal(place.name)
+    if place.kind == "query":
+        return header(":path", string_match=regex(rf"[^?]*\?(?:.*&)?{name}(?:=[^&]*)?&(?:.*&)?{name}=.*"))
+    if place.kind == "cookie":
+        twice = StringMatch("regex", rf"(?:.*;)?\s*{name}(?:=[^;]*)?;(?:.*;)?\s*{name}=.*")
+        return requests.matching(Permission("deny", headers=(NamedMatch("cookie", twice),)))
+    if place.prefix.lower() == place.prefix.upper():
+        return False
+    has_prefix = header(place.name, string_match=regex(rf"(?i)(?:.*,\s*)?{literal(place.prefix)}.*"))
+    is_found = any_of(header(place.name, string_match={"prefix": one}) for one in _spellings(place.prefix))
+    return all_of((has_prefix, negation(is_found)))
+
+
+def _spellings(prefix: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys((prefix, prefix.lower(), prefix.upper())))
+
+
 def _provider(rule: TokenRule, later: Sequence[TokenRule], *, routes_by_claims: bool) -> Json:
     """Return a `JwtProvider`. It leaves a JWT in the request if one of the `later` rules must verify it too."""
     keys = _usable_keys(rule.keys)
@@ -58,7 +89,7 @@ def _provider(rule: TokenRule, later: Sequence[TokenRule], *, routes_by_claims: 
             present(name=place.name, value_prefix=prefix)
             for place in rule.places
             if place.kind == "header"
-            for prefix in dict.fromkeys((place.prefix, place.prefix.lower(), place.prefix.upper()))
+            for prefix in _spellings(place.prefix)
         ],
         from_params=[place.name for place in rule.places if place.kind == "query"],
         from_cookies=[place.name for place in rule.places if place.kind == "cookie"],

@@ -1,6 +1,7 @@
 """Boolean expressions over RBAC principals, which can test the caller, its address, the request and its claims."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from itertools import groupby
 
 from mesh.envoy.resources import Json
 
@@ -45,6 +46,16 @@ def regex(pattern: str) -> Json:
 def literal(text: str) -> str:
     """Return the RE2 pattern for a string. RE2 rejects some of the escapes that `re.escape` writes."""
     return "".join(f"\\{one}" if one in r"\.+*?()|[]{}^$" else one for one in text)
+
+
+def all_but(names: Collection[str]) -> str:
+    """Return a pattern for all strings but the sorted `names`. RE2 has no negation, so it follows their trie."""
+    rests = {first: [one[1:] for one in group] for first, group in groupby(filter(None, names), lambda one: one[0])}
+    if not rests:
+        return ".+" if names else ".*"
+    other = "[^" + "".join(f"\\x{ord(one):02x}" for one in rests) + "/].*"
+    ways = [other, *(f"{literal(first)}(?:{all_but(rest)})" for first, rest in rests.items())]
+    return "|".join(ways if "" in names else [*ways, ""])
 
 
 def split_wildcard(value: str) -> tuple[str, str]:

@@ -41,7 +41,8 @@ _REPEATED_HEADER: Final = Approximation(
 )
 
 
-def _header(name: str, **match: object) -> Condition:
+def header(name: str, **match: object) -> Condition:
+    """Return the condition that a header matches a `HeaderMatcher` with these fields."""
     return {"header": {"name": name, **match}}
 
 
@@ -62,7 +63,7 @@ class RequestConditions:
         is_deny, methods = permission.action != "allow", permission.methods
         return all_of(
             (
-                any_of(_header(":method", string_match={"exact": one}) for one in methods) if methods else True,
+                any_of(header(":method", string_match={"exact": one}) for one in methods) if methods else True,
                 True if permission.path is None else self._path(permission.path, broad=is_deny),
                 *(self._named(one, broad=is_deny != one.match.invert) for one in permission.headers),
                 *(self._listed(one, broad=is_deny != one.negated) for one in permission.values),
@@ -98,7 +99,7 @@ class RequestConditions:
         name = _AUTHORITY if named.name in _HOST_HEADERS else named.name
         if name in self._removed:
             return self._unsupported(f"a rule that tests the header {name}", broad=broad) != match.invert
-        is_present = _header(name, present_match=True)
+        is_present = header(name, present_match=True)
         if match.kind == "present":
             return negated_if(is_present, negated=match.invert)
         found = self._every_value(name, self._value(name, match, broad=broad), broad=broad)
@@ -108,17 +109,17 @@ class RequestConditions:
         if match.kind != "regex":
             if broad and name == _AUTHORITY:
                 return _host(match.kind, match.value)
-            return _header(name, string_match={match.kind: match.value, "ignore_case": match.ignore_case})
+            return header(name, string_match={match.kind: match.value, "ignore_case": match.ignore_case})
         if _UNICODE_PATTERN.search(match.value):
             unknown = self._unsupported(f"the Unicode expression {match.value!r} in a rule", broad=broad)
-            return all_of((unknown, _header(name, present_match=True)))
+            return all_of((unknown, header(name, present_match=True)))
         if not broad or name != _AUTHORITY:
-            return _header(name, string_match=regex(match.value))
+            return header(name, string_match=regex(match.value))
         # An expression that is anchored at its end cannot be extended by a port, so any port matches then.
         is_anchored = "$" in match.value or r"\z" in match.value
         other_spellings = r".*(?:\.|:[^:\]]*)" if is_anchored else r".*\.:[^:]*"
         patterns = (f"(?i:{match.value}){_ANY_PORT}", other_spellings)
-        return any_of(_header(name, string_match=regex(one)) for one in patterns)
+        return any_of(header(name, string_match=regex(one)) for one in patterns)
 
     def _every_value(self, name: str, found: Condition, *, broad: bool) -> Condition:
         """Extend a test of one value to a repeated header, which Envoy matches in a way that depends on its version."""
@@ -146,9 +147,9 @@ class RequestConditions:
         else:
             name = _AUTHORITY if name in _HOST_HEADERS else name
             if "*" in wanted.values:
-                found = _header(name, present_match=True)
+                found = header(name, present_match=True)
             else:
-                found = any_of(_header(name, string_match={kind: text}) for kind, text in values)
+                found = any_of(header(name, string_match={kind: text}) for kind, text in values)
                 found = self._every_value(name, found, broad=broad)
         return negated_if(found, negated=wanted.negated)
 
@@ -167,7 +168,7 @@ def _host(kind: str, text: str) -> Condition:
         pattern = around(kind, rf"{literal(name)}\.*:{literal(port)}")
     else:
         pattern = around(kind, literal(text)) + _ANY_PORT
-    return _header(_AUTHORITY, string_match=regex(f"(?i){pattern}"))
+    return header(_AUTHORITY, string_match=regex(f"(?i){pattern}"))
 
 
 def _path_pattern(path: str) -> str:

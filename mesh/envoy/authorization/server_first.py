@@ -5,12 +5,10 @@ application. Intentions are therefore enforced in the TLS handshake too. Under r
 connects to the application only after the first byte.
 """
 
-from collections.abc import Collection
-from itertools import groupby
 from typing import Final
 
 from mesh.authz.rules import SourceRule, deciding_intentions
-from mesh.envoy.authorization.logic import literal, regex
+from mesh.envoy.authorization.logic import all_but, literal, regex
 from mesh.envoy.builder import Builder
 from mesh.envoy.resources import Json
 from mesh.model.intention import WILDCARD, peer_source, split_source
@@ -39,7 +37,7 @@ def admitted_identities(builder: Builder, config: AuthorizationConfig) -> list[J
             if its_peer == peer and is_certified_name(name) and _allows(config, rule) != allows_others
         )
         if allows_others or exceptions:
-            names = _all_but(exceptions) if allows_others else "|".join(map(literal, exceptions))
+            names = all_but(exceptions) if allows_others else "|".join(map(literal, exceptions))
             matchers.append(regex(f"spiffe://{literal(domain)}/ns/default/dc/{datacenter}/svc/(?i:{names})"))
     return matchers
 
@@ -64,13 +62,3 @@ def _allows(config: AuthorizationConfig, rule: SourceRule | None) -> bool:
     if rule is None:
         return config.default_allow or config.audit
     return config.audit or rule.audit or (rule.action == "allow" and not rule.permissions)
-
-
-def _all_but(names: Collection[str]) -> str:
-    """Return a pattern for all strings but the sorted `names`. RE2 has no negation, so it follows their trie."""
-    rests = {first: [one[1:] for one in group] for first, group in groupby(filter(None, names), lambda one: one[0])}
-    if not rests:
-        return ".+" if names else ".*"
-    other = "[^" + "".join(f"\\x{ord(one):02x}" for one in rests) + "/].*"
-    ways = [other, *(f"{literal(first)}(?:{_all_but(rest)})" for first, rest in rests.items())]
-    return "|".join(ways if "" in names else [*ways, ""])

@@ -55,7 +55,7 @@ JSON_PRESETS = {"consul": CONSUL_FORMAT}
 
 # The argument ends at the first `)` that is followed by `%` or `:length%`, because time layouts and COALESCE contain
 # both `)` and `%`.
-_OPERATOR = re.compile(r"%%|%([A-Z][A-Z0-9_]*)(?:\((.*?)\))?(?::([0-9]+))?%", re.DOTALL)
+OPERATOR = re.compile(r"%%|%([A-Z][A-Z0-9_]*)(?:\((.*?)\))?(?::([0-9]+))?%", re.DOTALL)
 
 
 default_line = envoy_line  # its name in the first release
@@ -88,7 +88,7 @@ def _pieces(given: str, surroundings: Surroundings) -> list[str | Reader]:
             literal += given[position:]
             break
         literal += given[position:percent]
-        match = _OPERATOR.match(given, percent)
+        match = OPERATOR.match(given, percent)
         if match is None:
             shown_part = given[percent : percent + 24]
             raise ConfigError(f"position {percent + 1}: {shown_part!r} is not an operator; write %% for a percent sign")

@@ -7,6 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.authz import SourceRule
+from mesh.envoy.builder import Builder
+from mesh.envoy.operators import envoy_format
 from mesh.envoy.options import Options
 from mesh.envoy.proto import duration
 from mesh.envoy.render import render
@@ -197,6 +199,39 @@ def test_an_overridden_http_listener_authorizes_before_its_own_filters_or_is_not
     secured = overridden_chain(inbound, manager)["filters"][-1]["typed_config"]
     assert (secured["http_filters"], secured["normalize_path"]) == ([*ours[:-4], {"name": "mine"}], True)
     assert overridden_chain(inbound, {"name": "tcp"}) == generated_chain(inbound)
+
+
+def test_an_upgrade_with_its_own_filters_is_authorized_too():
+    upgrades = [{"upgradeType": "websocket", "filters": [{"name": "mine"}]}, {"upgradeType": "other"}]
+    manager = {"name": "http", "typedConfig": {"@type": MANAGER, "upgradeConfigs": upgrades}}
+    secured = overridden_chain(replace(INBOUND, protocol="http"), manager)["filters"][-1]["typed_config"]
+    filters = [one.get("filters") for one in secured["upgrade_configs"]]
+    assert filters == [[*secured["http_filters"], {"name": "mine"}], None]
+
+
+def test_a_ring_is_no_larger_than_envoy_allows():
+    large = target("api", load_balancing=LoadBalancing("ring_hash", ring_size_max=10**8))
+    cluster = render(sidecar(large), Options()).clusters[name_of("api")]
+    assert cluster["ring_hash_lb_config"]["maximum_ring_size"] == 8 * 1024 * 1024
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("100%% SOURCE_SERVICE %REQ(a?b):5% %START_TIME(%s.%3f)%", None),
+        ("%SOURCE_SERVICE:9% %DURATION(ms)%", "%DOWNSTREAM_PEER_URI_SAN% %DURATION%"),
+        ("%REQ(a?b?c)% %START_TIME(%Y%n)%", "%REQ(a?b)% %START_TIME(%Y )%"),
+        ("%METADATA%", "%VIRTUAL_CLUSTER_NAME%"),
+        (
+            '%COALESCE({"operators":["POLICY_DECISION"]})%',
+            '%COALESCE({"operators":[{"command":"RESPONSE_CODE_DETAILS"}]})%',
+        ),
+    ],
+)
+def test_an_operator_that_envoy_rejects_is_replaced_and_reported(given, expected):
+    builder = Builder(sidecar(), Options())
+    assert envoy_format(builder, given) == (expected or given)
+    assert bool(builder.build().approximations) == bool(expected)
 
 
 def test_an_overridden_cluster_keeps_its_name_and_its_mtls():
