@@ -4,7 +4,8 @@ Updates follow "make before break", so that no request is routed to a cluster th
 
 1. Secrets, clusters, endpoints and filter configurations are sent immediately.
 2. Listeners and routes wait for the ACK of the clusters, which Envoy sends when they have warmed.
-3. Everything but listeners is removed last, after the ACK of the listeners and routes.
+3. Everything but listeners is removed last, after the ACK of the listeners and routes. A client that reconnects
+   subscribes to one type after the other, so its removals also wait until it has had time to name them all.
 
 A NACK is no rollback: Envoy may have applied some resources of the response. They are sent again in halves until each
 rejected one is alone, so that an invalid resource cannot block the others.
@@ -22,9 +23,11 @@ ORDER: Final = (SECRET, CLUSTER, ENDPOINTS, EXTENSION, LISTENER, ROUTES)
 WILDCARD: Final = "*"
 ACK_S: Final = 30.0  # twice the time for which Envoy lets a cluster warm
 RETRY_S: Final = 10.0  # for a rejected resource, such as a listener whose port was in use
+RESUBSCRIBE_S: Final = 1.0  # for a client that reconnects; Envoy sends all its subscriptions without waiting
 UNACKNOWLEDGED_MAX: Final = 16  # responses of one type; later changes are merged until the client catches up
 NAMES_MAX: Final = 100_000  # of one type, that a client subscribes to or claims to have
 NAME_CHARACTERS_MAX: Final = 1024
+NAMES_CHARACTERS_MAX: Final = 4 * 1024 * 1024  # of one type; a client that reconnects must fit them into one message
 REASON_CHARACTERS_MAX: Final = 1000
 
 _NEVER: Final = float("inf")
@@ -63,6 +66,7 @@ class DeltaStream:
         self._subscriptions: dict[str, _Subscription] = {}
         self._nonce = 0
         self._retry_at = _NEVER
+        self._resubscribed_at: float | None = None  # set while a client that reconnects may name further types
         self.is_unresponsive = False
         """True once a response has not been acknowledged for ACK_S. The driver then ends the stream."""
 
@@ -98,12 +102,16 @@ class DeltaStream:
             raise LimitExceeded(f"a resource name is longer than {NAME_CHARACTERS_MAX} characters")
         subscription = self._subscriptions.get(request.type_url)
         if subscription is None:
+            if request.initial_versions and not self._subscriptions:
+                self._resubscribed_at = now + RESUBSCRIBE_S
             subscription = self._subscriptions[request.type_url] = _first_subscription(request)
         else:
             self._acknowledge(subscription, request, now)
             _change_subscription(subscription, request)
         if max(len(subscription.names), len(subscription.versions)) > NAMES_MAX:
             raise LimitExceeded(f"the stream subscribes to more than {NAMES_MAX} resources of one type")
+        if request.subscribe and sum(map(len, subscription.names)) > NAMES_CHARACTERS_MAX:
+            raise LimitExceeded(f"the names of the stream's resources have more than {NAMES_CHARACTERS_MAX} characters")
 
     def _acknowledge(self, subscription: _Subscription, request: Request, now: float) -> None:
         sent = subscription.unacknowledged.pop(request.nonce, None)
@@ -122,7 +130,7 @@ class DeltaStream:
 
     def next_deadline(self) -> float:
         """Return the time at which `handle_timer` must be called, or infinity."""
-        return min(self._retry_at, self._ack_deadline())
+        return min(self._retry_at, self._ack_deadline(), self._resubscribed_at or _NEVER)
 
     def _ack_deadline(self) -> float:
         waiting = (one.unacknowledged for one in self._subscriptions.values() if one.unacknowledged)
@@ -131,6 +139,8 @@ class DeltaStream:
     def handle_timer(self, now: float) -> None:
         """Detect a client that does not respond, and schedule rejected resources to be sent again."""
         self.is_unresponsive |= now >= self._ack_deadline()
+        if now >= (self._resubscribed_at or _NEVER):
+            self._resubscribed_at = None
         if now >= self._retry_at:
             self._retry_at = _NEVER
             for subscription in self._subscriptions.values():
@@ -152,7 +162,7 @@ class DeltaStream:
                 if type_url == LISTENER:  # first, because a new listener may need the address of a removed one
                     responses += self._removals(type_url, subscription, resources, now)
                 responses += self._updates(type_url, subscription, resources, now)
-        if not any(map(self._is_updating, _ROUTING)):
+        if not any(map(self._is_updating, _ROUTING)) and not self._awaits_subscriptions(self._snapshot):
             for type_url, subscription, resources in subscribed:
                 if subscription.may_have_removals and len(subscription.unacknowledged) < UNACKNOWLEDGED_MAX:
                     responses += self._removals(type_url, subscription, resources, now)
@@ -161,6 +171,12 @@ class DeltaStream:
     def _is_updating(self, type_url: str) -> bool:
         subscription = self._subscriptions.get(type_url)
         return subscription is not None and (subscription.may_have_updates or bool(subscription.unacknowledged))
+
+    def _awaits_subscriptions(self, snapshot: Snapshot) -> bool:
+        """Return whether a client that reconnects may have listeners or routes that it has not named yet."""
+        return self._resubscribed_at is not None and any(
+            snapshot.get(type_url) and type_url not in self._subscriptions for type_url in _ROUTING
+        )
 
     def _updates(
         self, type_url: str, subscription: _Subscription, resources: Mapping[str, Resource], now: float
@@ -210,7 +226,8 @@ class DeltaStream:
 
 
 def _first_subscription(request: Request) -> _Subscription:
-    subscription = _Subscription(is_wildcard=not request.subscribe and request.type_url in (CLUSTER, LISTENER))
+    has_names = bool(request.subscribe or request.unsubscribe)
+    subscription = _Subscription(is_wildcard=not has_names and request.type_url in (CLUSTER, LISTENER))
     _change_subscription(subscription, request)
     # Endpoints are always sent: a cluster may be warming, because the previous stream ended before they arrived.
     if request.type_url != ENDPOINTS:
@@ -222,13 +239,16 @@ def _first_subscription(request: Request) -> _Subscription:
 
 def _change_subscription(subscription: _Subscription, request: Request) -> None:
     dropped = list(request.unsubscribe)
-    subscription.names.difference_update(dropped)
+    named = subscription.names.intersection(dropped)
+    subscription.names -= named
     if WILDCARD in dropped:
         subscription.is_wildcard = False
         dropped += subscription.versions.keys() - subscription.names
     for name in dropped:
         subscription.versions.pop(name, None)
         subscription.rejected.pop(name, None)
+    if subscription.is_wildcard:  # the client cannot know whether the wildcard includes them
+        subscription.versions.update(dict.fromkeys(named, _RESEND))
     for name in request.subscribe:
         if name == WILDCARD:
             subscription.is_wildcard = True

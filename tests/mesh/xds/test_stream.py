@@ -7,7 +7,17 @@ import pytest
 from mesh.envoy.resources import CLUSTER, ENDPOINTS, EXTENSION, LISTENER, ROUTES, SECRET
 from mesh.errors import LimitExceeded
 from mesh.xds.messages import Rejection, Request, Resource, version_of
-from mesh.xds.stream import ACK_S, NAME_CHARACTERS_MAX, NAMES_MAX, ORDER, RETRY_S, UNACKNOWLEDGED_MAX, DeltaStream
+from mesh.xds.stream import (
+    ACK_S,
+    NAME_CHARACTERS_MAX,
+    NAMES_CHARACTERS_MAX,
+    NAMES_MAX,
+    ORDER,
+    RESUBSCRIBE_S,
+    RETRY_S,
+    UNACKNOWLEDGED_MAX,
+    DeltaStream,
+)
 
 
 def of(**versions):
@@ -106,7 +116,46 @@ def test_a_client_that_reconnects_gets_only_the_differences_and_its_endpoints():
     stream.receive_request(Request(CLUSTER, initial_versions={"a": "1", "b": "0", "gone": "1"}), 0.0)
     stream.receive_request(Request(ENDPOINTS, ("a",), initial_versions={"a": "1"}), 0.0)
     stream.receive_request(Request(ROUTES, ("x",), initial_versions={"x": "1"}), 0.0)
-    assert settle(stream) == [(CLUSTER, "b"), (ENDPOINTS, "a"), (CLUSTER, "-gone")]
+    stream.receive_request(Request(LISTENER, initial_versions={"x": "1"}), 0.0)
+    assert settle(stream) == [(CLUSTER, "b"), (ENDPOINTS, "a"), (LISTENER,), (CLUSTER, "-gone")]
+
+
+@pytest.fixture
+def reconnected():
+    """A stream whose client has an old cluster, and has not subscribed to listeners or routes again yet."""
+    stream = DeltaStream()
+    stream.receive_snapshot(FIRST)
+    stream.receive_request(Request(CLUSTER, initial_versions={"a": "1", "gone": "1"}), 0.0)
+    assert settle(stream) == [(CLUSTER, "b")]
+    return stream
+
+
+def test_a_client_that_reconnects_keeps_an_old_cluster_until_it_has_the_new_routes(reconnected):
+    reconnected.receive_request(Request(LISTENER, initial_versions={"x": "1"}), 0.0)
+    assert settle(reconnected) == [(LISTENER,)]
+    reconnected.receive_request(Request(ROUTES, ("x",), initial_versions={"x": "0"}), 0.0)
+    assert settle(reconnected) == [(ROUTES, "x"), (CLUSTER, "-gone")]
+
+
+def test_a_client_that_reconnects_without_listeners_loses_an_old_cluster_later(reconnected):
+    assert reconnected.next_deadline() == RESUBSCRIBE_S
+    reconnected.handle_timer(RESUBSCRIBE_S)
+    assert settle(reconnected) == [(CLUSTER, "-gone")]
+    assert (reconnected.is_synced, reconnected.next_deadline()) == (True, float("inf"))
+
+
+def test_unsubscribing_from_a_name_beside_the_wildcard_gets_the_resource_or_its_removal(stream):
+    stream.receive_request(Request(LISTENER, ("x", "y")), 0.0)
+    settle(stream)
+    stream.receive_request(Request(LISTENER, unsubscribe=("x", "y", "never")), 0.0)
+    assert settle(stream) == [(LISTENER, "-y"), (LISTENER, "x")]
+
+
+def test_a_first_request_that_unsubscribes_is_no_wildcard():
+    stream = DeltaStream()
+    stream.receive_snapshot(FIRST)
+    stream.receive_request(Request(CLUSTER, unsubscribe=("a",)), 0.0)
+    assert settle(stream) == []
 
 
 def test_a_nack_is_narrowed_to_its_resource_retried_and_cleared_by_a_fix(stream):
@@ -142,7 +191,8 @@ def test_unknown_types_and_nonces_are_ignored_and_subscriptions_are_limited(stre
     stream.receive_request(Request("type.googleapis.com/other", ("a",)), 0.0)
     stream.receive_request(Request(CLUSTER, nonce="unknown", error="invalid"), 0.0)
     assert (settle(stream), stream.rejections) == ([], [])
-    for names in (("a" * (NAME_CHARACTERS_MAX + 1),), tuple(map(str, range(NAMES_MAX + 1)))):
+    long = tuple(f"{number:01000}" for number in range(NAMES_CHARACTERS_MAX // 1000 + 1))
+    for names in (("a" * (NAME_CHARACTERS_MAX + 1),), long, tuple(map(str, range(NAMES_MAX + 1)))):
         with pytest.raises(LimitExceeded):
             stream.receive_request(Request(ROUTES, names), 0.0)
 
