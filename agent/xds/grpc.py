@@ -25,6 +25,7 @@ STATUS_CHARACTERS_MAX: Final = 1000
 _PREFIX_BYTES: Final = 5  # the compression flag, and the length
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _RESPONSE: Final = ResponseHead(200, ((b"content-type", GRPC),))
+_NOT_GRPC: Final = ResponseHead(415, ())  # any other client would take the 200 of a gRPC error for success
 
 
 class Status(IntEnum):
@@ -74,6 +75,8 @@ class Call:
         self.subject = ""
         """The proxy that the call is for, once that is known. It appears in the log."""
         self.scope = trio.CancelScope()
+        self.fault = ""
+        """The client's violation of HTTP/2 that has reset the stream, if any."""
         self._codec = codec
         self._stream = stream
         self._head = head
@@ -137,6 +140,7 @@ class Call:
     def deliver(self, delivery: Delivery) -> None:
         """Add the data that the connection has read."""
         if delivery.reset != NOT_RESET or delivery.fault:
+            self.fault = delivery.fault
             self.scope.cancel()
         self._received += delivery.body
         self._has_ended |= delivery.ended
@@ -150,7 +154,7 @@ class Call:
     def finish(self, status: Status, text: str) -> None:
         """End the call with a status."""
         self._respond()
-        message = quote(text[:STATUS_CHARACTERS_MAX].strip(), safe=_PRINTABLE, errors="replace").encode()
+        message = quote(text.strip(), safe=_PRINTABLE, errors="replace").encode()
         self._codec.end(self._stream, ((b"grpc-status", b"%d" % status), (b"grpc-message", message)))
         self._codec.leave(self._stream)
         self._flush()
@@ -161,13 +165,13 @@ Handler = Callable[[Call], Awaitable[None]]
 
 
 class Connection:
-    """The server side of one connection. `on_error` receives each call that fails, with its status."""
+    """The server side of one connection. `on_error` receives the subject, status and cause of each failed call."""
 
     def __init__(
         self,
         transport: trio.abc.Stream,
         methods: Mapping[bytes, Handler],
-        on_error: Callable[[Call, Status, str], None],
+        on_error: Callable[[str, Status, str], None],
     ) -> None:
         self._transport = transport
         self._methods = methods
@@ -214,17 +218,24 @@ class Connection:
                 await self._written.wait()
 
     def _dispatch(self, delivery: Delivery, nursery: trio.Nursery) -> None:
-        call, stream = delivery.owner, delivery.stream
+        call, stream, head = delivery.owner, delivery.stream, delivery.head
         if isinstance(call, Call):
             call.deliver(delivery)
-        elif isinstance(delivery.head, RequestHead) and stream.sending:
-            call = stream.owner = Call(self._codec, stream, delivery.head, self._flush)
+        elif not isinstance(head, RequestHead) or not stream.sending:
+            if cause := delivery.rejected.reason if delivery.rejected else delivery.fault:
+                self._on_error("", Status.INTERNAL, cause)  # the status that a client derives from the reset
+            self._codec.reset(stream, PROTOCOL_ERROR)
+        elif not (head.header(b"content-type") or b"").startswith(GRPC):
+            self._on_error("", Status.UNIMPLEMENTED, "the request is not gRPC; the HTTP API has another port")
+            self._codec.respond(stream, _NOT_GRPC, head)
+            self._codec.end(stream)
+            self._codec.leave(stream)
+        else:
+            call = stream.owner = Call(self._codec, stream, head, self._flush)
             call.deliver(delivery)
             self._calls.add(call)
             self._set_idle_deadline()
             nursery.start_soon(self._run, call)
-        else:
-            self._codec.reset(stream, PROTOCOL_ERROR)
 
     async def _write(self) -> None:
         while not self._scope.cancel_called:
@@ -252,10 +263,12 @@ class Connection:
         try:
             with call.scope:
                 await self._methods.get(call.path, _unknown_method)(call)
+            if call.fault:
+                self._on_error(call.subject, Status.INTERNAL, call.fault)
         except* MeshError as group:
             error = _first(group)
-            status, text = _status_of(error), str(error)
-            self._on_error(call, status, text)
+            status, text = _status_of(error), str(error)[:STATUS_CHARACTERS_MAX]
+            self._on_error(call.subject, status, text)
         except* Exception:
             _LOG.exception("the gRPC call %r failed", call.path)
             status, text = Status.INTERNAL, "internal error; see the agent's log"

@@ -37,7 +37,7 @@ def from_dict(type_name: str, value: dict[str, Any]) -> Message:
     message = message_class(type_name)()
     try:
         return json_format.ParseDict(value, message, descriptor_pool=_pool())
-    except (json_format.ParseError, TypeError, ValueError, AttributeError, KeyError) as error:
+    except (json_format.ParseError, TypeError, ValueError, AttributeError, LookupError, ArithmeticError) as error:
         # The text has a prefix for each level of nesting, and may end with a list of all valid fields.
         reason = str(error).partition("\n")[0].rstrip(".")
         raise InvalidRequest(reason.rpartition("Failed to parse ")[2][:REASON_CHARACTERS_MAX]) from None

@@ -65,8 +65,8 @@ class XdsServer:
         if problem:
             self._log.warning("connection", "closed the gRPC connection from %s: %s", client, problem)
 
-    def _log_failure(self, client: str, call: Call, status: Status, text: str) -> None:
-        subject = f" for the proxy {call.subject!r}" if call.subject else ""
+    def _log_failure(self, client: str, proxy_id: str, status: Status, text: str) -> None:
+        subject = f" for the proxy {proxy_id!r}" if proxy_id else ""
         self._log.warning(status.name, "a gRPC call from %s%s ended with %s: %s", client, subject, status.name, text)
 
 

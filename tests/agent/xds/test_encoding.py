@@ -45,6 +45,7 @@ async def test_an_assignment_with_reused_endpoints_equals_one_that_is_converted_
         ({"cluster": "a"}, "@type"),
         ({"@type": 7}, "'in'"),
         ([1], "'in'"),
+        ({"@type": f"{TYPE_PREFIX}envoy.type.v3.Percent", "value": 10**400}, "'in'"),
     ],
 )
 async def test_an_invalid_resource_is_named_and_does_not_affect_the_others(config, named):

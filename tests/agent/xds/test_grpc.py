@@ -54,14 +54,14 @@ class Client:
         nursery.start_soon(self._serve, served)
 
     async def _serve(self, transport):
-        connection = Connection(transport, METHODS, lambda _call, *failure: self.failures.append(failure))
+        connection = Connection(transport, METHODS, lambda _subject, *failure: self.failures.append(failure))
         self.problem = await connection.serve()
         self.ended.set()
 
-    def open(self, path):
+    def open(self, path, content_type="application/grpc", *more):
         number = self.h2.get_next_available_stream_id()
         pseudo = {":method": "POST", ":scheme": "http", ":authority": "agent", ":path": path}
-        self.h2.send_headers(number, [*pseudo.items(), ("content-type", "application/grpc")])
+        self.h2.send_headers(number, [*pseudo.items(), ("content-type", content_type), *more])
         return number
 
     async def flush(self):
@@ -140,6 +140,29 @@ async def test_a_connection_ends_when_its_client_does_not_read_the_socket(nurser
     await client.flush()
     await client.ended.wait()
     assert client.problem == "the client has not read for 30 s"
+
+
+async def test_a_request_that_is_not_grpc_gets_an_http_error(nursery):
+    client = Client(nursery)
+    client.open("/echo", "text/plain")
+    await client.flush()
+    await trio.testing.wait_all_tasks_blocked()
+    events = client.h2.receive_data(bytes(await client.transport.receive_some()))
+    assert [dict(one.headers)[":status"] for one in events if isinstance(one, h2.events.ResponseReceived)] == ["415"]
+
+
+async def test_a_call_that_violates_http2_is_logged(nursery):
+    client = Client(nursery)
+    client.open("/echo", "application/grpc", ("x-consul-token", "a" * 100_000))
+    number = client.open("/echo", "application/grpc", ("content-length", "1"))
+    await client.flush()
+    await trio.testing.wait_all_tasks_blocked()
+    client.h2.send_data(number, b"ab")
+    await client.flush()
+    await trio.testing.wait_all_tasks_blocked()
+    (_, large), (_, long) = client.failures
+    assert "header" in large
+    assert "Content-Length" in long
 
 
 async def test_another_protocol_ends_the_connection(nursery):
