@@ -8,6 +8,7 @@ stays in effect.
 import dataclasses
 import itertools
 import logging
+import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
@@ -52,7 +53,7 @@ from mesh.signals.report import Silent
 _LOG = logging.getLogger("mesh.sidecars")
 
 COALESCE_S = 0.01  # merges a burst of changes into one update; a deny must take effect within 200 ms in total
-COALESCE_S_MAX = 0.1  # upper limit of the delay, which grows with the duration of a push
+COALESCE_S_MAX = 0.1  # upper limit of the pause after a push, which is as long as the push
 RENDERED_AT_ONCE = 32  # sidecars per push: a worker needs a few milliseconds for each new one
 GATE_CHECK_S = 1.0  # how often to check whether a push is allowed, since not every input reports its arrival
 
@@ -381,20 +382,21 @@ class SidecarManager:
     # -- delivery
 
     async def _push_for_ever(self) -> None:
-        pause_s = COALESCE_S
+        rested_at = -math.inf  # the pause after a slow push delays only the changes that come in a stream
         while True:
             timeout_s = max(0.0, self._delivery.retry_at - trio.current_time())
             if not self._may_push():
                 timeout_s = min(timeout_s, GATE_CHECK_S)
             with trio.move_on_after(timeout_s):
                 await self._dirty.wait()
-            await trio.sleep(pause_s)
+            await trio.sleep_until(max(rested_at, trio.current_time() + COALESCE_S))
             self._dirty = trio.Event()
             self._delivery.retry_if_due()
             if self._may_push():
                 started = trio.current_time()
                 await self._push()
-                pause_s = min(COALESCE_S_MAX, max(COALESCE_S, trio.current_time() - started))
+                ended = trio.current_time()
+                rested_at = ended + min(COALESCE_S_MAX, ended - started)
 
     async def _push(self) -> None:
         """Render the changed sidecars and send them to the data plane.

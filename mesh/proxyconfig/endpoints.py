@@ -1,17 +1,19 @@
 """The conversion of catalog rows to endpoints, and the subset filters that select among them."""
 
-import ipaddress
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
+from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.state.filter import Filter
 
 LOOPBACK = "127.0.0.1"
+_ADDRESS_CHARACTERS_MAX = 64  # IPv6 with the name of an interface
 
+_is_ip_address = lru_cache(maxsize=1 << 14)(is_ip_address)  # one changed endpoint renders all of them again
 _filter_of = lru_cache(maxsize=1024)(Filter)  # most services use the same few subset filters
 
 
@@ -79,8 +81,4 @@ def ip_address(given: str) -> str | None:
     """Return an IP address unchanged and 127.0.0.1 for `localhost`. Return None for other names: none is resolved."""
     if given == "localhost":
         return LOOPBACK
-    try:
-        ipaddress.ip_address(given)
-    except ValueError:
-        return None
-    return given
+    return given if len(given) <= _ADDRESS_CHARACTERS_MAX and _is_ip_address(given) else None

@@ -47,7 +47,7 @@ ENDPOINTS_MAX = 65536
 
 
 def _check_address(where: str, address: str, port: int, *, least: int = 1) -> None:
-    if not address or any(character.isspace() for character in address):
+    if address.split() != [address]:  # empty, or with white space
         raise ConfigError(f"{where}: {address!r} is not an address")
     if not least <= port <= 65535:
         raise ConfigError(f"{where}: port {port} is outside {least} to 65535")

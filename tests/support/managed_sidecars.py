@@ -62,6 +62,7 @@ class Worker:
         self.refuses = lambda config: ""
         self.taken = frozenset()  # addresses that another program listens on
         self.unreachable = False
+        self.delay_s = 0.0  # of each `configure`
         self._callbacks = []
 
     def subscribe(self, callback):
@@ -69,7 +70,7 @@ class Worker:
         return lambda: self._callbacks.remove(callback)
 
     async def configure(self, config):
-        await trio.lowlevel.checkpoint()
+        await trio.sleep(self.delay_s)
         self.attempts += 1
         if self.unreachable:
             raise Unreachable("the worker is away")

@@ -66,6 +66,18 @@ async def test_first_configuration_does_not_wait_for_an_upstream_without_instanc
         assert agent.served().outbound[0].target.endpoints == ()
 
 
+async def test_a_slow_push_does_not_delay_a_change_that_comes_much_later(autojump_clock, backend):
+    async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
+        await settle()
+        agent.worker.delay_s = 0.5
+        await register_api(backend, 1)
+        await settle(1.0)
+        agent.worker.delay_s = 0.0
+        await register_api(backend, 2)
+        await settle(0.05)
+        assert len(agent.served().outbound[0].target.endpoints) == 2
+
+
 async def test_deny_reaches_the_worker_within_200_ms_and_its_removal_too(autojump_clock, backend):
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
