@@ -52,12 +52,12 @@ def test_every_module_says_what_it_is(path: Path) -> None:
     ("module", "unwanted"),
     [
         ("agent.cli.main, agent.cli.version", {"trio", "httpx", "rich", "msgspec", "cryptography"}),
-        ("agent.app", {"opentelemetry", "rich", "click", "re2", "google"}),
+        ("agent.app", {"opentelemetry", "rich", "click", "re2", "google", "mesh.envoy", "mesh.xds", "agent.xds"}),
         ("agent.dataplane.worker", {"opentelemetry", "rich", "click", "httpx", "re2"}),
     ],
 )
 def test_start_up_imports_only_what_it_needs(module: str, unwanted: set[str]) -> None:
-    code = f"import sys, {module}; print(*sorted({{name.partition('.')[0] for name in sys.modules}}))"
+    code = f"import sys, {module}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=ROOT).stdout
     assert not unwanted & set(loaded.split())
 
