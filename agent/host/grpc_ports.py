@@ -30,6 +30,7 @@ _LOG = logging.getLogger("mesh.xds")
 
 CONNECTIONS_MAX: Final = 4096  # an Envoy has one for each of its threads that sends access logs, and one for xDS
 HANDSHAKE_S: Final = 5.0
+KEEPALIVE_S: Final = 15  # with Linux's 9 probes, an Envoy that has vanished frees its stream after 150 s
 
 Serve = Callable[[trio.abc.Stream, str], Awaitable[None]]
 
@@ -94,7 +95,11 @@ class GrpcPorts:
 
     async def load_tls(self, files: TlsListener) -> ssl.SSLContext | None:
         """Return the context for `reload`, or None if the TLS port is off. Raise ConfigError for an unusable file."""
-        return await trio.to_thread.run_sync(_context, files) if self._context is not None else None
+        if bool(files.cert_file) != bool(self._config.tls_grpc.cert_file):
+            _LOG.warning("a change of tls.grpc opens or closes the port for xDS over TLS only at the next restart")
+        if self._context is None or not files.cert_file:
+            return self._context
+        return await trio.to_thread.run_sync(_context, files)
 
     def reload(self, context: ssl.SSLContext | None) -> None:
         """Use another TLS context for new connections."""
@@ -109,6 +114,8 @@ class GrpcPorts:
                 self._log.warning("full", "closed a gRPC connection from %s: %d are open", client, CONNECTIONS_MAX)
                 return
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+                plain.setsockopt(socket.IPPROTO_TCP, option, KEEPALIVE_S)
             transport = await self._handshake(plain, received) if is_tls else plain
             serve = await self._load()
             await serve(transport, client)

@@ -22,6 +22,8 @@ _UNSUPPORTED: Final = {
 _RUNTIME: Final[Json] = {"re2.max_program_size.error_level": 1 << 20}  # the default of 100 rejects ordinary routes
 # Envoy's default waits up to 30 s, during which a restarted agent could not deliver a new deny.
 _RECONNECT: Final[Json] = {"retry_back_off": {"base_interval": "0.25s", "max_interval": "2s"}}
+# Envoy sends nothing on an idle stream, so without probes it would wait forever for an agent whose host has vanished.
+_KEEPALIVE: Final[Json] = {"tcp_keepalive": {"keepalive_time": 15, "keepalive_interval": 5, "keepalive_probes": 3}}
 
 
 class AgentAddress(msgspec.Struct, frozen=True):
@@ -138,6 +140,7 @@ def _agent_cluster(agent: AgentAddress) -> Json:
     return _cluster(AGENT_CLUSTER, address) | present(
         typed_extension_protocol_options={"envoy.extensions.upstreams.http.v3.HttpProtocolOptions": http2},
         transport_socket=_agent_tls(agent) if agent.ca_pem else None,
+        upstream_connection_options=None if agent.path else _KEEPALIVE,
     )
 
 
