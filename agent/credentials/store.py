@@ -63,6 +63,10 @@ class Credentials:
         """Return the contents of a proxy's references, without those that are still loading."""
         return self._proxies.get(proxy_id, _NO_PROXY).credentials
 
+    def token_of(self, proxy_id: str) -> str:
+        """Return the secret of the token that obtained the result of `of`. A new registration may have another."""
+        return self._proxies.get(proxy_id, _NO_PROXY).token
+
     def problems(self, proxy_id: str) -> tuple[str, ...]:
         """Return warnings about references that are in use nevertheless, such as an expired certificate."""
         return self._proxies.get(proxy_id, _NO_PROXY).warnings

@@ -1,14 +1,17 @@
 """Authorization of gRPC calls. A call for a proxy needs `service:write` on its service, for as long as it lasts.
 
 The agent obtains some keys with further permissions of the token that registered the proxy. Any other token needs
-those permissions too, because the stream carries the keys.
+those permissions too, because the stream carries the keys. A new registration proves nothing about the keys of the
+previous one, which stay in the configuration until they are replaced. Each key is therefore checked before it is sent.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from functools import lru_cache
 from typing import Final
 
 import trio
+from cryptography import x509
 
 from agent.credentials.store import Credentials
 from agent.services.local_state import LocalState
@@ -16,11 +19,16 @@ from agent.sidecars.external_proxies import ExternalProxies
 from agent.state.open_requests import Grant, OpenRequests
 from agent.xds.grpc import Call, GrpcError, Status
 from mesh.acl.identities import require_namespace
+from mesh.acl.rights import Rights
 from mesh.acl.tenants import owner_of
+from mesh.ca.key_pairs import first_certificate
+from mesh.ca.subject import read_subject
 from mesh.errors import MeshError, NotFound, PermissionDenied
 from mesh.gateways.key_access import require_key_permission
 from mesh.model.catalog import Service
 from mesh.model.workload_identity import declared_identity
+from mesh.names import ServiceRef, fold, parse_spiffe_id
+from mesh.proxy.sidecar_config import SidecarConfig
 
 TOKEN_HEADER: Final = b"x-consul-token"
 FIRST_MESSAGE_S: Final = 10.0
@@ -63,14 +71,28 @@ class Access:
             return
         current = self._state.service(proxy_id) or registration
         require_namespace(rights, declared_identity(owner_of(current), current.meta))
-        for ref, credential in self._credentials.of(proxy_id).items():
-            if ref.kind == "Secret" and credential.key_pem:
-                require_key_permission(rights, current, ref)
+        self._require_secrets(rights, current)
         proxy = self._external.get(proxy_id)
         for listener in proxy.sidecar.gateway if proxy else ():
             for chain in listener.chains:
                 if chain.identity is not None:
                     rights.require("service", "write", chain.identity.service)
+
+    def _require_secrets(self, rights: Rights, registration: Service) -> None:
+        for ref, credential in self._credentials.of(registration.service_id).items():
+            if ref.kind == "Secret" and credential.key_pem:
+                require_key_permission(rights, registration, ref)
+
+    async def require_keys(
+        self, call: Call, registration: Service, sidecar: SidecarConfig, key_pairs: Mapping[str, str]
+    ) -> None:
+        """Raise an error unless the call may receive these private keys, each given with its certificate chain."""
+        grant = await self._requests.grant(_token(call))
+        rights, stored = grant.require(), self._credentials.of(sidecar.proxy_id)
+        if grant.secret != self._credentials.token_of(sidecar.proxy_id):
+            self._require_secrets(rights, self._state.service(sidecar.proxy_id) or registration)
+        for key in key_pairs.keys() - {one.key_pem for one in stored.values()}:
+            require_leaf(rights, key_pairs[key], sidecar.trust_domain)
 
     @asynccontextmanager
     async def authorized(self, call: Call, node_id: str) -> AsyncIterator[Service]:
@@ -96,6 +118,31 @@ class Access:
             yield registration
         if denials:
             raise denials[0]
+
+
+def require_leaf(rights: Rights, chain_pem: str, trust_domain: str) -> None:
+    """Raise an error unless the chain is that of a service's leaf which the CA would issue for these permissions."""
+    workload = _workload_of(chain_pem, trust_domain)
+    if workload is None:
+        text = "the proxy's configuration still has a private key that was replaced or withdrawn"
+        raise GrpcError(Status.UNAVAILABLE, f"{text}; if this lasts, run `mesh check`")
+    rights.require("service", "write", workload.name)
+    require_namespace(rights, workload)
+
+
+@lru_cache(maxsize=1024)
+def _workload_of(chain_pem: str, trust_domain: str) -> ServiceRef | None:
+    """Return the identity in a service's leaf certificate, or None for any other certificate."""
+    try:
+        certificate = first_certificate(chain_pem)
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        (identity,) = map(parse_spiffe_id, names.get_values_for_type(x509.UniformResourceIdentifier))
+        namespace, account = read_subject(certificate.subject)
+    except (x509.ExtensionNotFound, ValueError, MeshError):
+        return None
+    if identity.trust_domain != trust_domain or not identity.service:
+        return None
+    return ServiceRef(fold(identity.service), namespace, service_account=account)
 
 
 def _token(call: Call) -> str | None:

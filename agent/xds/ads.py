@@ -15,9 +15,11 @@ from agent.xds.protos import Message, parse
 from agent.xds.proxy import Client, ServedProxy
 from agent.xds.records import ProxyRecords
 from mesh.acl.tenants import owner_of
+from mesh.envoy.resources import LISTENER, SECRET
 from mesh.errors import LimitExceeded, MeshError, NotFound
 from mesh.model.catalog import Service
 from mesh.names import fold
+from mesh.xds.messages import Request, Response
 from mesh.xds.stream import ACK_S
 
 _LOG = logging.getLogger("mesh.xds")
@@ -59,6 +61,7 @@ class DiscoveryService:
         async with self._access.authorized(call, first.node.id) as registration:
             proxy_id = registration.service_id
             if not self._external.owners.is_external(proxy_id):
+                await _remove_former_listeners(call, request_of(first))
                 raise self._not_external(proxy_id)
             client = Client(_version(first.node))
             client.stream.receive_request(request_of(first), trio.current_time())
@@ -80,7 +83,7 @@ class DiscoveryService:
 
     async def _serve(self, call: Call, registration: Service, proxy: ServedProxy, client: Client) -> None:
         proxy_id, stream = registration.service_id, client.stream
-        has_resources = False
+        has_resources, secrets = False, None
         while True:
             client.wake = trio.Event()
             await WAKE_UPS.enter()  # a new CA root wakes every stream
@@ -89,7 +92,11 @@ class DiscoveryService:
             if source is not None:
                 if fold(source.sidecar.service) != owner_of(registration):
                     raise GrpcError(Status.UNAVAILABLE, f"the proxy {proxy_id!r} now belongs to another service")
-                stream.receive_snapshot(await proxy.snapshot(source))
+                snapshot = await proxy.snapshot(source)
+                if snapshot[SECRET] is not secrets:
+                    await self._access.require_keys(call, registration, source.sidecar, proxy.key_pairs)
+                    secrets = snapshot[SECRET]
+                stream.receive_snapshot(snapshot)
                 has_resources = True
             elif not self._external.owners.is_external(proxy_id):
                 break
@@ -117,6 +124,20 @@ async def _receive(call: Call, client: Client, scope: trio.CancelScope) -> None:
         client.stream.receive_request(request_of(parse(_REQUEST, data)), trio.current_time())
         client.wake.set()
     scope.cancel()
+
+
+async def _remove_former_listeners(call: Call, request: Request) -> None:
+    """Remove the listeners of an Envoy that was not connected when its proxy was given back to the workers.
+
+    It would otherwise keep the ports, and serve them with rules that are never updated.
+    """
+    if not request.initial_versions:
+        return
+    with trio.move_on_after(LAST_UPDATE_S):
+        while request.type_url != LISTENER and (data := await call.receive()) is not None:
+            request = request_of(parse(_REQUEST, data))
+    if request.type_url == LISTENER and request.initial_versions:
+        await call.send(encode_response(Response(LISTENER, "1", removed=tuple(request.initial_versions))))
 
 
 async def _send(call: Call, client: Client) -> None:

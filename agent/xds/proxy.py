@@ -53,6 +53,13 @@ class ServedProxy:
             None if self._source is None or self._resources is None else (self._source.sidecar, self._resources.targets)
         )
 
+    @property
+    def key_pairs(self) -> dict[str, str]:
+        """The certificate chain of each private key in the latest snapshot."""
+        secrets = self._resources.secrets.values() if self._resources else ()
+        pairs = (one["tls_certificate"] for one in secrets if "tls_certificate" in one)
+        return {one["private_key"]["inline_string"]: one["certificate_chain"]["inline_string"] for one in pairs}
+
     async def snapshot(self, source: ExternalProxy) -> Snapshot:
         """Return the resources for a configuration."""
         async with self._rendering:
