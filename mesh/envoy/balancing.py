@@ -7,6 +7,7 @@ from mesh.envoy.proto import UINT32_MAX, duration
 from mesh.envoy.resources import Json
 from mesh.proxy.failover import PENALTY_S_MAX, PENALTY_S_MIN
 from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxyconfig.mesh_gateway import HOP_PROBATION
 from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
 
 _SAME_IN_ENVOY: Final = (
@@ -28,7 +29,7 @@ _SUSPENSION: Final = OutlierDetection(
     interval_s=PENALTY_S_MIN,
     base_ejection_time_s=PENALTY_S_MIN,
     max_ejection_time_s=PENALTY_S_MAX,
-    max_ejection_percent=100,
+    max_ejection_percent=99,  # Envoy has no last resort, so one endpoint stays
     enforcing_success_rate=0,
     enforcing_local_origin_success_rate=0,
 )
@@ -77,9 +78,12 @@ def _algorithm(policy: LoadBalancing) -> Json:
 def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
     """Return the cluster's outlier detection, which also stands in for failure accrual and for failover."""
     policy = target.outlier
+    if policy == OutlierDetection() and (target.probation is not None or target.spans_clusters):
+        policy = None  # every upstream has this default, which ejects none of up to nine endpoints
     if target.probation is not None:
         instead = "Envoy ejects after consecutive 5xx responses" if policy is None else "only outlier detection applies"
-        builder.approximate(f"failure accrual for {target.name}", instead)
+        if target.probation != HOP_PROBATION:  # that is no setting of the user's
+            builder.approximate(f"failure accrual for {target.name}", instead)
         policy = policy or _ejecting_like(target.probation)
     if target.spans_clusters:
         if policy is not None:

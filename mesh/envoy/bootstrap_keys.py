@@ -2,9 +2,11 @@
 
 import ipaddress
 from collections.abc import Mapping
+from typing import cast
 
 import msgspec
 
+from mesh.envoy.proto import with_typed_routers
 from mesh.envoy.resources import Json
 from mesh.errors import InvalidRequest
 
@@ -27,7 +29,8 @@ def string_of(config: Mapping[str, object], key: str) -> str:
 def objects_of(config: Mapping[str, object], key: str) -> list[Json]:
     """Return the JSON objects in a key's string. As in Consul, commas separate them, without brackets."""
     try:
-        return msgspec.json.decode(f"[{string_of(config, key)}]", type=list[Json])
+        found = msgspec.json.decode(f"[{string_of(config, key)}]", type=list[Json])
+        return [cast(Json, with_typed_routers(one)) for one in found]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise invalid(key, f"expected JSON objects, separated by commas ({error})") from None
 

@@ -37,6 +37,10 @@ def add_upstream(builder: Builder, listener: OutboundListener) -> None:
     ]
     inspection = {"listener_filters": [TLS_INSPECTOR], **INSPECTION} if len(chains) > 1 else {}
     name = add_listener(builder, name, address, port, chains, "outbound", **inspection)
+    inbound = builder.sidecar.inbound
+    if inbound is not None and inbound.bind_port == port:  # Envoy opens both, with SO_REUSEPORT
+        feature = f"the listener {name} has the public listener's port"
+        builder.approximate(feature, "it may get the connections of other sidecars; change local_bind_port")
     if overrides := builder.options.upstream_configs.get(port):
         override_upstream(builder, overrides, name, config)
 

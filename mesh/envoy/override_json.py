@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from mesh.envoy.builder import Builder
+from mesh.envoy.proto import with_typed_routers
 from mesh.envoy.resources import Json
 
 NOT_APPLIED: Final = "the override is not applied"
@@ -22,6 +23,7 @@ def parse_override(builder: Builder, config: Mapping[str, object], key: str) -> 
         return None
     try:
         parsed = msgspec.json.decode(given) if isinstance(given, str) else given
+        parsed = with_typed_routers(parsed)
     except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
         builder.approximate(f"{key} is not valid JSON ({error})", NOT_APPLIED)
         return None

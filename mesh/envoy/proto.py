@@ -44,3 +44,17 @@ def fraction(percent: float) -> Json:
 def present(**fields: object) -> Json:
     """Return the fields that are set, leaving out None, 0, False and empty values."""
     return {name: value for name, value in fields.items() if value}
+
+
+def with_typed_routers(given: object) -> object:
+    """Return a user's JSON with a type for each router filter that has only a name, as in Consul's examples.
+
+    Envoy no longer finds a filter by its name.
+    """
+    if isinstance(given, list):
+        return [with_typed_routers(one) for one in given]
+    if not isinstance(given, dict):
+        return given
+    if given in ({"name": "envoy.filters.http.router"}, {"name": "envoy.router"}):
+        return extension("envoy.filters.http.router", "filters.http.router.v3.Router")
+    return {name: with_typed_routers(value) for name, value in given.items()}

@@ -129,7 +129,7 @@ def listeners(servers):
         "another identity": {"target": replace(meshed("local"), expected_spiffe_ids=(HERE.spiffe_id("db"),))},
         "no identity": {"target": replace(meshed("local"), expected_spiffe_ids=())},
         "forged": {"target": meshed("forged")},
-        "failover": {"target": meshed("dead", "west", spans_clusters=True)},
+        "failover": {"target": meshed("dead", "west", spans_clusters=True, outlier=OutlierDetection())},
         "near": {"target": plain("a", a, b, load_balancing=LoadBalancing(locality="prefer"))},
         "weighted": {"target": plain("a", a, b, load_balancing=weighted, outlier=OutlierDetection())},
         "sticky": {"target": plain("a", a, b, load_balancing=sticky)},
@@ -159,7 +159,7 @@ def listeners(servers):
             at("/"),
         ),
         "until headers": {"target": plain("a", a, request_timeout_s=0.05, until_head=True)},
-        "tcp": {"target": meshed("dead", "west", spans_clusters=True), "protocol": "tcp"},
+        "tcp": {"target": meshed("dead", "west", spans_clusters=True, outlier=OutlierDetection()), "protocol": "tcp"},
         "tcp routes": {
             **routed(servers),
             "protocol": "tcp",

@@ -23,7 +23,8 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
     TrustBundle,
 )
-from mesh.traffic.policy import LoadBalancing, Probation
+from mesh.proxyconfig.mesh_gateway import HOP_PROBATION
+from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 
 DOMAIN = "local.consul"
@@ -140,6 +141,26 @@ def test_a_cluster_that_shares_the_trust_domain_is_trusted_only_as_a_server_of_i
     assert list(map(str, resources.approximations)) == [
         "callers from datacenter dc2, which shares a trust domain: they are denied"
     ]
+
+
+def test_default_outlier_detection_gives_way_to_failover_and_failure_accrual():
+    remote = target("api", spans_clusters=True, outlier=OutlierDetection())
+    hop = target("hop", probation=HOP_PROBATION, outlier=OutlierDetection())
+    resources = render(sidecar(remote, hop), Options())
+    assert resources.clusters[name_of("api")]["outlier_detection"]["consecutive_local_origin_failure"] == 1
+    assert resources.clusters[name_of("hop")]["outlier_detection"]["consecutive_5xx"] == HOP_PROBATION.failures
+    assert resources.approximations == ()
+
+
+def test_an_upstream_on_the_public_port_is_reported():
+    (reported,) = render(sidecar(target("api"), inbound=replace(INBOUND, bind_port=9000)), Options()).approximations
+    assert "public listener's port" in reported.feature
+
+
+def test_an_override_s_router_needs_only_its_name():
+    manager = {"name": "http", "typedConfig": {"@type": MANAGER, "httpFilters": [{"name": "envoy.router"}]}}
+    chain = overridden_chain(replace(INBOUND, protocol="http"), manager)
+    assert chain["filters"][-1]["typed_config"]["http_filters"][-1]["typed_config"]["@type"].endswith(".v3.Router")
 
 
 def test_features_that_envoy_lacks_are_reported_once():
