@@ -24,6 +24,13 @@ _RUNTIME: Final[Json] = {"re2.max_program_size.error_level": 1 << 20}  # the def
 _RECONNECT: Final[Json] = {"retry_back_off": {"base_interval": "0.25s", "max_interval": "2s"}}
 # Envoy sends nothing on an idle stream, so without probes it would wait forever for an agent whose host has vanished.
 _KEEPALIVE: Final[Json] = {"tcp_keepalive": {"keepalive_time": 15, "keepalive_interval": 5, "keepalive_probes": 3}}
+JSON_KEYS: Final = (  # only Envoy can validate their values
+    "envoy_extra_static_clusters_json",
+    "envoy_extra_static_listeners_json",
+    "envoy_extra_stats_sinks_json",
+    "envoy_stats_config_json",
+    "envoy_tracing_json",
+)
 
 
 class AgentAddress(msgspec.Struct, frozen=True):

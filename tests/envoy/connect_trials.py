@@ -89,6 +89,15 @@ def test_the_agent_reports_its_xds_server(mesh):
         ("-sidecar-for=web -grpc-addr=tcp://here:1", "-grpc-addr"),
         ("-sidecar-for=web -grpc-addr=:8502 -admin-bind=19000", "not in the form HOST:PORT"),
         ("-sidecar-for=web -grpc-addr=:8502 -admin-bind={address}:8500", "Address already in use"),
+        (
+            "-sidecar-for=web -admin-bind={address}:19009 -grpc-addr={address}:1",
+            "cannot connect to the agent's gRPC port",
+        ),
+        ("-sidecar-for=web -admin-bind={address}:19009 -grpc-addr={address}:8503", "start -grpc-addr with https://"),
+        (
+            "-sidecar-for=web -admin-bind={address}:19009 -grpc-ca-file={folder}/ca.pem -tls-server-name=other",
+            "cannot verify",
+        ),
         ("-sidecar-for=web -node-name=other", "-node-name is not supported"),
         ("-sidecar-for=web -bootstrap -- -l debug", "would be passed to Envoy"),
     ],
@@ -97,6 +106,14 @@ def test_a_command_that_fails_leaves_the_proxy_with_the_workers(mesh, folder, fl
     arguments = flags.format(folder=folder, address=mesh.agent.address).split()
     assert message in mesh.command("connect", "envoy", *arguments, status=1)
     assert status(mesh) == ("worker", True)
+
+
+def test_a_bootstrap_that_envoy_rejects_leaves_the_proxy_with_the_workers(mesh):
+    outdated = {"envoy_tracing_json": '{"http": {"name": "envoy.zipkin", "config": {}}}'}
+    mesh.agent.register("traced", 8082, sidecar_port=21009, proxy={"config": outdated})
+    flags = "-sidecar-for=traced", f"-admin-bind={mesh.agent.address}:19009", f"-grpc-addr={mesh.agent.address}:8502"
+    assert "check envoy_tracing_json" in mesh.command("connect", "envoy", *flags, status=1)
+    wait_until(lambda: status(mesh, "traced-sidecar-proxy") == ("worker", True), why=mesh.agent.log.read_text)
 
 
 def test_envoy_takes_a_sidecar_over_and_keeps_it_until_it_is_given_back(mesh, folder):

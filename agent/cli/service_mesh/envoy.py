@@ -16,6 +16,7 @@ from agent.cli.common import client
 from agent.cli.common.client import Api
 from agent.cli.common.flags import Duration, GoCommand, api_flags
 from agent.cli.service_mesh.envoy_addresses import agent_address, ca_bundle, flag_address, require_free, resolved
+from agent.cli.service_mesh.envoy_checks import bootstrap_problem, connection_problem
 from agent.cli.service_mesh.envoy_proxies import (
     GATEWAY_PORT,
     Registered,
@@ -27,7 +28,7 @@ from agent.cli.service_mesh.envoy_proxies import (
     set_owner,
 )
 from agent.net.addresses import Address
-from mesh.envoy.bootstrap import BootstrapArguments, PrometheusOptions, bootstrap
+from mesh.envoy.bootstrap import JSON_KEYS, BootstrapArguments, PrometheusOptions, bootstrap
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND
 from mesh.model.summary import EXTERNAL_SOURCE
@@ -131,6 +132,8 @@ def envoy(*, envoy_arguments: tuple[str, ...], only_prints: bool, release: bool,
     text = _bootstrap(api, arguments, config)
     if program and not _has(envoy_arguments, "--restart-epoch"):
         require_free(arguments.admin)
+    if program and not is_offline:
+        _require_working(api, program, arguments, config, envoy_arguments)
     if definition is not None:
         register_gateway(api, definition)
         text = _bootstrap(api, replace(arguments, datacenter=read_proxy(api, proxy_id, kind)["Datacenter"]), config)
@@ -250,6 +253,18 @@ def _bootstrap(api: Api, arguments: BootstrapArguments, config: dict[str, object
         return json.dumps(bootstrap(arguments, config), indent=2)
     except InvalidRequest as error:
         api.fail(f"cannot configure Envoy for {arguments.proxy_id}: {error}")
+
+
+def _require_working(
+    api: Api, program: str, arguments: BootstrapArguments, config: dict[str, object], options: Sequence[str]
+) -> None:
+    if problem := connection_problem(arguments.agent):
+        api.fail(problem)
+    keys = [key for key in JSON_KEYS if config.get(key)]
+    if not keys or _has(options, "--mode"):
+        return
+    if problem := bootstrap_problem(program, _bootstrap(api, replace(arguments, token=""), config), options):
+        api.fail(f"Envoy rejects the bootstrap of {arguments.proxy_id}; check {', '.join(keys)}: {problem}")
 
 
 def _has(arguments: Sequence[str], *options: str) -> bool:

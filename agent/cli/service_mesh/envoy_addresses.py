@@ -11,12 +11,14 @@ from urllib.parse import urlsplit
 import click
 
 from agent.cli.common.client import Api, setting
+from agent.cli.service_mesh.envoy_checks import accepts
 from agent.net.addresses import Address, split_address
 from agent.parsing.saved_text import saved_text
 from mesh.envoy.bootstrap import AgentAddress
 from mesh.errors import ConfigError
 
 _GRPC_PORT = 8502
+_GRPC_TLS_PORT = 8503
 
 
 def flag_address(flag: str, text: str, *, default_port: int | None = None) -> Address:
@@ -86,12 +88,14 @@ def agent_address(api: Api, given: str, ca_pem: str, *, may_ask: bool) -> AgentA
 
 
 def _reported(api: Api, *, may_ask: bool) -> str:
-    host = "localhost" if api.address.startswith("unix://") else urlsplit(api.address).hostname or "localhost"
-    host = f"[{host}]" if ":" in host else host
+    name = "localhost" if api.address.startswith("unix://") else urlsplit(api.address).hostname or "localhost"
+    host = f"[{name}]" if ":" in name else name
     about = cast(dict[str, Any] | None, api.aside("/v1/agent/self") if may_ask else None)
     if about is None:  # a service's token lacks agent:read
-        click.echo(f"Note: assuming that the agent serves xDS on {host}:{_GRPC_PORT}; see -grpc-addr", err=True)
-        return f"{host}:{_GRPC_PORT}"
+        is_tls = may_ask and not accepts(name, _GRPC_PORT) and accepts(name, _GRPC_TLS_PORT)
+        assumed = f"https://{host}:{_GRPC_TLS_PORT}" if is_tls else f"{host}:{_GRPC_PORT}"
+        click.echo(f"Note: assuming that the agent serves xDS on {assumed}; see -grpc-addr", err=True)
+        return assumed
     ports = (about.get("xDS") or {}).get("Ports", {})
     if ports.get("TLS", -1) > 0:
         return f"https://{host}:{ports['TLS']}"
