@@ -17,7 +17,7 @@ from benchmarks.sidecar_pairs import verdict
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
 from tests.support.envoy_peer import Peer, running
 from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, cpu_seconds, rss_mib, wait_until
+from tests.support.processes import READY_S, AgentProcess, cpu_seconds, rss_mib, wait_until
 
 UPSTREAMS = 20
 SIZES = (10, 1000)  # endpoints of the cluster that changes
@@ -55,8 +55,19 @@ def by_service(admin, statistic):
     return {one["name"].split(".")[1]: one["value"] for one in found if "name" in one}
 
 
+def wait_for_members(admin, service, count):
+    deadline = time.monotonic() + READY_S
+    while by_service(admin, "membership_total")[service] < count:
+        assert time.monotonic() < deadline, f"Envoy did not receive {count} endpoints of {service}"
+        time.sleep(0.002)
+
+
+def other_updates(admin):
+    return admin.ask("/stats?format=json&filter=(cds|lds|rds|sds)[.].*update_attempt$")["stats"]
+
+
 def endpoint_changes(agent):
-    """Print the delay of endpoint changes. Return True if the bar is met for the small cluster."""
+    """Print the delay of endpoint changes. Return True if 90 % meet the bar, at each size."""
     upstreams = {f"up{number}": 9000 + number for number in range(UPSTREAMS)}
     agent.register("web", 8080, sidecar_port=21200, upstreams=upstreams, proxy=EXTERNAL)
     results = []
@@ -67,15 +78,14 @@ def endpoint_changes(agent):
             service, delays_ms = f"up{number}", []
             for index in range(size):
                 add_endpoint(agent, service, index)
-            while by_service(admin, "membership_total")[service] < size:
-                time.sleep(0.1)
+            wait_for_members(admin, service, size)
+            others = other_updates(admin)
             before, cpu_before = by_service(admin, "update_success"), cpu_seconds(agent.running.pid)
             for index in range(size, size + CHANGES):
                 time.sleep(0.3)
                 began = time.perf_counter()
                 add_endpoint(agent, service, index)
-                while by_service(admin, "membership_total")[service] <= index:
-                    time.sleep(0.002)
+                wait_for_members(admin, service, index + 1)
                 delays_ms.append((time.perf_counter() - began) * 1000)
             cpu_ms = (cpu_seconds(agent.running.pid) - cpu_before) / CHANGES * 1000
             updated = [name for name, count in by_service(admin, "update_success").items() if count != before[name]]
@@ -83,10 +93,11 @@ def endpoint_changes(agent):
                 f"{size} endpoints: median {statistics.median(delays_ms):.0f} ms, slowest {max(delays_ms):.0f} ms, "
                 f"{cpu_ms:.0f} ms of the agent's CPU time; {len(updated)} of {UPSTREAMS} clusters updated"
             )
-            results.append(statistics.median(delays_ms) < 100 and updated == [service])
+            is_alone = updated == [service] and other_updates(admin) == others
+            results.append(statistics.quantiles(delays_ms, n=10)[-1] < 100 and is_alone)
     agent.put("/v1/agent/service/deregister/web", None)
     agent.put("/v1/catalog/deregister", {"Node": "far"})
-    return results[0]
+    return all(results)
 
 
 def idle_percent(agent, seconds):
@@ -106,6 +117,7 @@ def idle_streams(agent, count, seconds):
         for number in range(count):
             start_envoy(stack, agent, f"idle{number}")
         wait_synced(agent, count)
+        wait_until(lambda: agent.get("/v1/health/state/critical").strip() == b"[]")  # else endpoints still change
         connected = idle_percent(agent, seconds)
         envoys = json.loads(agent.get("/v1/agent/proxy/config"))["Envoys"]
         assert [one["XdsState"] for one in envoys] == ["synced"] * count
