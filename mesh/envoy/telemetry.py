@@ -19,6 +19,14 @@ LogName = Literal["inbound", "anonymous", "outbound", "edge"]
 
 _AGENT_CLUSTER: Final = "local_agent"  # in the bootstrap
 _BATCH_BYTES: Final = 256 * 1024  # some 300 entries; Envoy also sends them once a second
+# Each health check of a sidecar is a connection without a certificate, and would wake the agent for nothing.
+_HAS_CERTIFICATE: Final = {
+    "extension_filter": extension(
+        "envoy.access_loggers.extension_filters.cel",
+        "access_loggers.filters.cel.v3.ExpressionFilter",
+        {"expression": "has(connection.uri_san_peer_certificate)"},
+    )
+}
 _STREAMS: Final = {"/dev/stdout": "Stdout", "/dev/stderr": "Stderr", "otlp": "Stdout"}
 
 
@@ -35,6 +43,8 @@ def logging_fields(builder: Builder, config: ListenerConfig) -> Json:
             logs[0]["filter"] = _status_filter(stats.logged_statuses)
     if builder.options.log_key and config.router.sni_routing is None:  # the sidecars count a mesh gateway's calls
         logs.append(_agent_log(builder.options.log_key, name, http=http))
+        if not http and name == "inbound":
+            logs[-1]["filter"] = _HAS_CERTIFICATE
         if not http and name == "outbound":  # a connection may stay open for days
             fields["access_log_options"] = {"flush_access_log_on_connected": True}
     return {**fields, "access_log": logs} if logs else {}

@@ -228,6 +228,15 @@ def test_a_proxy_that_is_given_back_loses_its_listeners(agent):
         assert client.status().startswith("FAILED_PRECONDITION")
 
 
+def test_a_health_check_sends_no_access_log_to_the_agent(agent, tmp_path):
+    register(agent, "probed", 21016)
+    with envoy(agent, "probed", tmp_path) as admin:
+        wait_until(lambda: admin("/ready") == "LIVE\n")
+        socket.create_connection((agent.address, 21016), 60).close()
+        wait_until(lambda: admin("/stats?filter=21016.downstream_cx_destroy&usedonly"))
+        assert admin("/stats?filter=logs_written") == "access_logs.grpc_access_log.logs_written: 0\n"
+
+
 def test_the_tls_port_verifies_clients_and_also_serves_peers(agent, tmp_path):
     dialer = AgentProcess("d1", tmp_path, "-dev", "-datacenter=west")
     dialer.start()
@@ -348,8 +357,7 @@ def test_an_agent_restart_and_a_ca_rotation_interrupt_no_traffic(agent, tmp_path
         wait_until(
             lambda: admins[0]("/clusters").count("health_flags::healthy") >= 4, why=lambda: admins[0]("/clusters")
         )
-        for service in services:
-            wait_for(agent, service, "synced")
+        wait_until(lambda: all(admin("/ready") == "LIVE\n" for admin in admins))  # "synced" precedes the listeners
         load = Load(agent.address)
         result = stack.enter_context(ThreadPoolExecutor()).submit(load.run)
         stack.callback(load.done.set)
