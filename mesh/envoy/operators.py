@@ -1,7 +1,7 @@
 """Translation of the command operators in log formats and header values, where Mesh accepts more than Envoy does."""
 
 import re
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -68,7 +68,8 @@ def _nearest(name: str, argument: str, length: int | None) -> _Operator:
 
 def _coalesced(argument: str) -> str:
     """Return the argument of COALESCE with the nearest operators. It is unchanged if Envoy accepts all of them."""
-    listed = ({"command": one} if isinstance(one, str) else one for one in msgspec.json.decode(argument)["operators"])
+    operators = msgspec.json.decode(argument)["operators"]
+    listed: list[dict[str, Any]] = [{"command": one} if isinstance(one, str) else one for one in operators]
     given = [(one["command"], one.get("param", ""), one.get("max_length")) for one in listed]
     nearest = [_nearest(*one) for one in given]
     if nearest == given:
