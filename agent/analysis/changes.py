@@ -17,6 +17,7 @@ from mesh.model.claims import claim_in_words
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.match import RouteMatch
+from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, exports_by_peer
 from mesh.model.permission import HOST, METHOD, PATH, PORT, REMOTE_IP, SOURCE_IP, ValueList
 from mesh.names import fold
 from mesh.proxy.description import action_in_words, extras_in_words, match_in_words, tcp_action_in_words
@@ -29,6 +30,7 @@ from mesh.traffic.service_resources import parse_service, service_label
 
 SUBJECTS_MAX = 500  # services in one diff
 EVERYBODY = "all sidecars"
+_EXPORTS = EXPORTS_KIND, EXPORTS_NAME
 
 
 class TrafficChange(msgspec.Struct, frozen=True, rename="pascal"):
@@ -59,7 +61,7 @@ async def traffic_changes(
 
 def _changes(before: EffectiveConfig, after: EffectiveConfig, datacenter: str) -> Iterator[TrafficChange]:
     changed, both = changes(before, after), (before, after)
-    services = {name for kind, name in changed.entries if (kind, name) not in MESH_WIDE_KEYS}
+    services = {name for kind, name in changed.entries if (kind, name) not in (*MESH_WIDE_KEYS, _EXPORTS)}
     resources = (one for config in both for name in changed.services for one in config.resources.get(name, ()))
     services.update(fold(service_label(one.service)) for one in resources)
     for service in sorted(services)[:SUBJECTS_MAX]:
@@ -71,6 +73,7 @@ def _changes(before: EffectiveConfig, after: EffectiveConfig, datacenter: str) -
             general = general or texts
     if changed.is_mesh_wide:
         yield from _difference(EVERYBODY, *(tuple(_describe_mesh_wide(config)) for config in both))
+    yield from _difference("exported services", *(tuple(_describe_exports(config)) for config in both))
 
 
 def _difference(subject: str, before: tuple[str, ...], after: tuple[str, ...]) -> Iterator[TrafficChange]:
@@ -131,6 +134,11 @@ def _settings(value: object, prefix: str = "") -> Iterator[tuple[str, object]]:
             yield from _settings(one, f"{prefix}.{name}" if prefix else str(name))
     elif value:
         yield prefix, ",".join(map(str, value)) if isinstance(value, list | tuple) else value
+
+
+def _describe_exports(config: EffectiveConfig) -> Iterator[str]:
+    for peer, services in sorted(exports_by_peer(config.entries.get(_EXPORTS)).items()):
+        yield from (f"{shown(name)} is exported to the peer {shown(peer)}" for name in services.values())
 
 
 def _describe_mesh_wide(config: EffectiveConfig) -> Iterator[str]:

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
-from agent.analysis.admission import Admission
+from agent.analysis.admission import BY_DEFAULT, Admission
 from agent.analysis.arrivals import Arrivals, Intentions, strictest
 from agent.analysis.caller import find_caller
 from agent.analysis.explanation import Destination, ExplainedRequest, Explanation, Instance
@@ -58,7 +58,9 @@ async def explain_inbound(
         admission = Admission(403, rejecting.text, rejecting.text)
     else:
         flag = f"peer:{origin.peer}/{name}" if origin.peer else name
-        hops.append(authorization_hop(admission, f"if it should be allowed: mesh intention create {flag} {service}"))
+        is_default = admission.by.startswith(BY_DEFAULT)  # a new allow would silently override a replicated deny
+        fix = f"mesh intention create {flag} {service}" if is_default else f"change {admission.by}"
+        hops.append(authorization_hop(admission, f"if it should be allowed: {fix}"))
     if located.remotes.gateways:
         hops.insert(1, local_gateway_hop(located))
     instances = tuple(

@@ -105,6 +105,7 @@ class MeshGatewayRenderer:
 
     def __init__(self) -> None:
         self._zone: _Zone = "", ""
+        self._relay = _RELAY
         self._services: dict[str, _Service] = {}
         self._nodes: Sequence[Node] = ()
         self._node_addresses = frozenset[str]()
@@ -114,13 +115,16 @@ class MeshGatewayRenderer:
     def render(self, facts: MeshGatewayFacts, former: SidecarConfig | None, warnings: list[str]) -> SidecarConfig:
         """Render the gateway's configuration. An invalid access log format keeps its value from `former`."""
         own = facts.proxy
-        self._update_services(facts)
+        assert own.service.proxy is not None
+        timeout_s = LenientTable(own.service.proxy.config).milliseconds("connect_timeout_ms")
+        relay = replace(_RELAY, connect_timeout_s=timeout_s) if timeout_s else _RELAY
+        self._update_services(facts, relay)
         is_federated = any(one.origin.datacenter for one in facts.remotes)
         exports = {name for one in facts.remotes for name in one.exported}
         routed = [one for name, one in self._services.items() if is_federated or is_exported(exports, name)]
         warnings += (text for one in routed for text in one.warnings)
         targets = [target for one in routed for target in one.targets]
-        targets += _hops(facts)
+        targets += (replace(one, connect_timeout_s=relay.connect_timeout_s) for one in _hops(facts))
         chain = FilterChain(CHAIN_NAME, "tcp", targets=tuple(targets), sni_routing=self._routing(facts, warnings))
         config = without_listeners(own, former, warnings)
         defaults = config.connection_defaults
@@ -128,16 +132,17 @@ class MeshGatewayRenderer:
         defaults = replace(defaults, tcp_idle_timeout_s=defaults.tcp_idle_timeout_s or 0.0)
         return replace(config, gateway=_listeners(own, chain, warnings), connection_defaults=defaults)
 
-    def _update_services(self, facts: MeshGatewayFacts) -> None:
+    def _update_services(self, facts: MeshGatewayFacts, relay: TargetConfig) -> None:
         zone = facts.proxy.host.datacenter, facts.proxy.roots.trust_domain
-        is_same_zone, self._zone = zone == self._zone, zone
+        is_same = (zone, relay) == (self._zone, self._relay)
+        self._zone, self._relay = zone, relay
         entries = facts.proxy.config.entries
         for name in self._services.keys() - facts.services.keys():
             self._count(self._services.pop(name).addresses, frozenset())
         for name, rows in facts.services.items():
             former, resolver = self._services.get(name), entries.get(("service-resolver", name))
-            if former is None or not is_same_zone or former.rows is not rows or former.resolver != resolver:
-                service = self._services[name] = _service(name, rows, resolver, zone)
+            if former is None or not is_same or former.rows is not rows or former.resolver != resolver:
+                service = self._services[name] = _service(name, rows, resolver, zone, relay)
                 self._count(frozenset() if former is None else former.addresses, service.addresses)
 
     def _count(self, before: frozenset[str], after: frozenset[str]) -> None:
@@ -179,7 +184,9 @@ def _endpoint(row: ServiceHealth, *, only_passing: bool = False) -> EndpointConf
     return replace(endpoint_of(row, _address_of(row), 0, only_passing=only_passing), locality="", metadata=())
 
 
-def _service(name: str, rows: Sequence[ServiceHealth], resolver: ConfigEntry | None, zone: _Zone) -> _Service:
+def _service(
+    name: str, rows: Sequence[ServiceHealth], resolver: ConfigEntry | None, zone: _Zone, relay: TargetConfig
+) -> _Service:
     """Render the target of a service, which has all its instances, and one for each subset of its resolver."""
     usable = [
         row
@@ -188,7 +195,7 @@ def _service(name: str, rows: Sequence[ServiceHealth], resolver: ConfigEntry | N
     ]
     settings, warnings = LenientTable(resolver and resolver.body), []
     subsets, default = settings.named_tables("Subsets"), settings.text("DefaultSubset")
-    base = replace(_RELAY, service=name, datacenter=zone[0])
+    base = replace(relay, service=name, datacenter=zone[0])
     own_name = service_server_name(name, *zone).lower()
     instances = tuple(
         replace(_endpoint(row), server_name=instance_server_name(instance_key(row), name, *zone).lower())

@@ -65,7 +65,7 @@ class RemoteGroup:
             self.mode = "remote"  # a peer that has gateways does not send the addresses of its instances
         self.gateways = {"remote": theirs, "local": dialable(remotes.gateways)}.get(self.mode)
         self.problem = f"uses its last known instances: {self.cluster.problem}" if self.cluster.problem else ""
-        fix = f"which the MeshGateway mode {self.mode} needs; start one with `mesh gateway`"
+        fix = f"which the MeshGateway mode {self.mode} needs; run `mesh gateway`, with ACLs on a token with mesh:write"
         if self.gateways is not None and not any(one.healthy for one in theirs):
             self.gateways = tuple(replace(one, healthy=False) for one in self.gateways)
             self.problem = f"is unreachable: the {group.origin} has no healthy mesh gateway, {fix}"

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from mesh.model.catalog import NETWORK_NAMESPACE
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import intention_name_problem
+from mesh.model.peering import EXPORTS_KIND
 from mesh.traffic.fields import Table, lenient_body
 from mesh.traffic.gateways import TERMINATING
 from mesh.traffic.rule_checks import quoted
@@ -44,6 +45,9 @@ def without_effect(entry: ConfigEntry) -> Iterator[str]:
     for service in lenient_body(entry).tables("Services") if entry.kind == TERMINATING else ():
         if service.text("SNI") and not service.text("CAFile"):
             yield f"SNI of service {service.text('Name')} has no effect without CAFile: connections are in plaintext"
+    for service in lenient_body(entry).tables("Services") if entry.kind == EXPORTS_KIND else ():
+        if not all(one.text("Peer") for one in service.tables("Consumers")):
+            yield f"a consumer of service {service.text('Name')} has no effect without Peer: Mesh has no partitions"
 
 
 def protocol_problem(protocol: str, where: str) -> str:

@@ -27,8 +27,8 @@ from agent.system.runtime import Runtime
 from mesh.authz import authorize
 from mesh.errors import InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
-from mesh.model.destinations import intention_name_problem
-from mesh.model.intention import Intention, IntentionAction, split_source
+from mesh.model.destinations import intention_name_problem, split_label
+from mesh.model.intention import Intention, IntentionAction, peer_source, split_source
 from mesh.model.query import GetConfigEntry, GetIntention, ListIntentions, MatchIntentions, ReadOptions
 from mesh.names import fold
 from mesh.state.validation import require_intention
@@ -171,7 +171,11 @@ class IntentionsApi(StateFamily):
         return json_response(require_applied(await self._backend(request).apply(IntentionDelete(source, destination))))
 
     async def _check(self, request: ApiRequest) -> ApiResponse:
-        source, destination = _pair(request)
+        label, destination = _pair(request)
+        name, origin = split_label(label)
+        source = peer_source(origin.peer, name) if origin.peer else name
+        if problem := intention_name_problem(destination):
+            raise InvalidRequest(problem)
         source_type = request.params.get("source-type")
         if source_type not in ("", "consul"):
             raise Refused(f'unsupported SourceType: "{source_type}"')

@@ -64,6 +64,17 @@ async def test_empty_list_is_a_list(api):
     assert (await api.get("/v1/connect/intentions/match", by="source", name="x")).json() == {"x": []}
 
 
+async def test_check_reads_the_labels_of_remote_callers(api):
+    async def check(source, destination="b"):
+        return await api.get("/v1/connect/intentions/check", source=source, destination=destination)
+
+    await put_rule(api, "a", "b", {"Action": "deny"})
+    assert [(await check(one)).json()["Allowed"] for one in ("a@dc2", "a@peer=east")] == [False, True]
+    await put_rule(api, "peer:east/a", "b", {"Action": "deny"})
+    assert (await check("a@peer=east")).json() == {"Allowed": False}
+    assert (await check("a", "b@dc2")).status_code == 400
+
+
 async def test_check_follows_precedence_then_the_default(api):
     async def allowed(source, destination):
         response = await api.get("/v1/connect/intentions/check", source=source, destination=destination)

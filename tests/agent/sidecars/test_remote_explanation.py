@@ -221,6 +221,20 @@ async def test_analysis_reports_only_the_remote_names_that_do_not_exist(commands
     assert [one.code for one in await analyse(backend, (), datacenter="dc1")] == codes
 
 
+async def test_a_diff_shows_new_exports():
+    (change,) = await traffic_changes(await site(), [exports("east", "api")], datacenter="dc1")
+    assert (change.before, change.after) == ((), ("api is exported to the peer east",))
+
+
+@pytest.mark.parametrize(("commands", "fix"), [([], "mesh intention create web api"), ([intention("deny")], "change ")])
+async def test_a_new_intention_is_suggested_only_if_none_denies_the_remote_caller(commands, fix):
+    backend = await site(cluster(), *commands)
+    found = await explain_inbound(
+        backend, ExplainedRequest("web@dc2", "api"), (), datacenter="dc1", default_allow=False
+    )
+    assert fix in found.remote_paths[0].hops[-1].fix
+
+
 async def test_a_diff_shows_the_order_of_a_failover():
     proposed = [failover({"Datacenter": "dc2"}, {"Peer": "east"})]
     (change,) = await traffic_changes(await site(), proposed, datacenter="dc1")

@@ -182,3 +182,8 @@ def test_only_open_relays_with_the_same_client_hello_are_a_loop() -> None:
     assert (guard.is_looping(b"a"), guard.is_looping(b"b")) == (True, False)
     guard.closed(b"a")
     assert not guard.is_looping(b"a")
+
+
+def test_the_connect_timeout_applies_to_instances_and_to_remote_gateways() -> None:
+    config = Gateway(connect_timeout_ms=700).render(DC2, api=(row("10.1.0.1"),))
+    assert [one.connect_timeout_s for one in config.gateway[0].chains[0].targets] == [0.7, 0.7]
