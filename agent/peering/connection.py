@@ -49,6 +49,7 @@ class Target(NamedTuple):
 
     address: str
     allows_loopback: bool
+    is_local_gateway: bool = False
 
 
 def is_loopback(host: str) -> bool:
@@ -97,15 +98,20 @@ async def dial(
     failures: dict[str, MeshError] = {}
 
     async def attempt(target: Target, failed: trio.Event) -> None:
-        try:
-            with within(HANDSHAKE_S):
-                opened.append(
-                    await _authenticate(await _connect(target), peering, secret, is_establishing=is_establishing)
-                )
-            nursery.cancel_scope.cancel()
-        except MeshError as error:
-            failures[target.address] = error
-            failed.set()
+        while True:
+            try:
+                with within(HANDSHAKE_S):
+                    plain = await _connect(target)
+                    opened.append(await _authenticate(plain, peering, secret, is_establishing=is_establishing))
+            except MeshError as error:
+                failures[target.address] = error
+                failed.set()
+            if opened or all(one.address in failures for one in targets):
+                nursery.cancel_scope.cancel()
+            # A gateway learns a new route within moments, while a firewall makes a direct address wait for its timeout.
+            if not target.is_local_gateway or isinstance(failures.get(target.address), Refused):
+                return
+            await trio.sleep(stagger_s)
 
     try:
         async with trio.open_nursery() as nursery:

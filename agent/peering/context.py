@@ -85,4 +85,4 @@ class Context:
             return direct
         gateways = gateway_addresses(queries.run(self.store, ListMeshGateways()).value, wan=False)
         local = as_addresses(gateway for gateway in gateways if gateway.healthy)[:LOCAL_GATEWAYS_MAX]
-        return [*(Target(address, allows_loopback=True) for address in local), *direct]
+        return [*(Target(address, allows_loopback=True, is_local_gateway=True) for address in local), *direct]

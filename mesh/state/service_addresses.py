@@ -22,7 +22,7 @@ ADDRESS_KEYS = (VIRTUAL_IPS, SERVICES, NODES, *map(config_kind_key, _KINDS))
 def addresses_index(store: Store) -> int:
     """Return the blocking-query index of `addressed_services`."""
     catalog = store.catalog
-    entries = map(store.config.list_index, _KINDS)
+    entries = (store.config.kind_index.get(kind, 0) for kind in _KINDS)
     return max(catalog.virtual_ips.index, catalog.indexes.services, catalog.indexes.nodes, *entries)
 
 

@@ -55,6 +55,7 @@ def discover_from_client(east, west):
     assert mesh(east, "catalog", "services", "-peer=west", "-node=n1") == "db\n"
     assert mesh(east, "catalog", "nodes", "-peer=west").splitlines()[1].split() == ["n1", "10.9.0.1", "west"]
     assert mesh(east, "services", "imported-services").splitlines()[1].split() == ["db", "west"]
+    assert east.get("/v1/imported-services?token=anonymous").strip() == b"[]"
     assert health(cached="").json() == health().json()
     assert health(token="anonymous").json() == health(token="anonymous", cached="").json() == []
 

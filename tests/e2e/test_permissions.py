@@ -30,7 +30,7 @@ OF_THEIR_OWN = (  # what they ask is no permission: that there is no first token
 
 UNLIKE = (  # two answers never are equal, or always while there is no traffic
     "/v1/mesh/overview", "/v1/mesh/traffic", "/v1/mesh/history", "/v1/mesh/tap", "/v1/mesh/egress",
-    "/v1/internal/ui/exported-services",  # needs a peer, so the trial of the peering API checks it
+    "/v1/internal/ui/exported-services", "/v1/imported-services",  # need a peer; the peering API's trial checks them
 )  # fmt: skip
 
 

@@ -93,6 +93,7 @@ GATES: Final[Mapping[tuple[str, str], _Gate]] = {
     ("PUT", "/v1/operator/autopilot/configuration"): _unnamed("operator"),
     ("POST", "/v1/peering/token"): _unnamed("peering"),
     ("POST", "/v1/peering/establish"): _unnamed("peering"),
+    ("PUT", "/v1/operator/replication"): _unnamed("operator"),
     ("PUT", "/v1/operator/tls"): _unnamed("operator"),
     ("PUT", "/v1/operator/join-tokens"): _unnamed("operator"),
     **{(method, "/v1/operator/keyring"): _unnamed("keyring") for method in ("POST", "PUT", "DELETE")},

@@ -70,7 +70,10 @@ async def test_check_reads_the_labels_of_remote_callers(api):
 
     await put_rule(api, "a", "b", {"Action": "deny"})
     assert [(await check(one)).json()["Allowed"] for one in ("a@dc2", "a@peer=east")] == [False, True]
-    await put_rule(api, "peer:east/a", "b", {"Action": "deny"})
+    await api.backend.apply(FormatsBegin(LEVEL))
+    sources = [{"Name": "a", "Peer": "east", "Action": "deny"}]
+    written = await api.put("/v1/config", {"Kind": "service-intentions", "Name": "b", "Sources": sources})
+    assert written.text == "true"
     assert (await check("a@peer=east")).json() == {"Allowed": False}
     assert (await check("a", "b@dc2")).status_code == 400
 

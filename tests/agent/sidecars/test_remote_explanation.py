@@ -222,7 +222,7 @@ async def test_analysis_reports_only_the_remote_names_that_do_not_exist(commands
 
 
 async def test_a_diff_shows_new_exports():
-    (change,) = await traffic_changes(await site(), [exports("east", "api")], datacenter="dc1")
+    (change,) = await traffic_changes(await site(), [exports("east", "api").entry], datacenter="dc1")
     assert (change.before, change.after) == ((), ("api is exported to the peer east",))
 
 

@@ -109,7 +109,7 @@ def test_an_intention_applies_in_every_namespace_but_not_to_a_peer():
 def test_observed_calls_are_counted_by_namespace():
     table = EdgeTable(0.0)
     for name in ("prod", "account", "dev"):
-        table.count(CALLERS[name], b"GET", b"/", 1.0, allowed=name != "dev")
+        table.count(ServiceRef("web", CALLERS[name].namespace), b"GET", b"/", 1.0, allowed=name != "dev")
     listener = ObservedListener("api", True, *table.report(60.0, 2.0))
     (both,) = merged([listener, listener])
     assert [(one.namespace, one.allowed, one.denied) for one in both.edges] == [("dev", 0, 2), ("prod", 4, 0)]

@@ -94,7 +94,7 @@ def test_batches_of_differences_reach_the_wanted_instances_and_survive_a_snapsho
 
 def test_only_a_change_of_a_mesh_gateway_wakes_their_query(log):
     node = Node("edge", "10.0.0.1")
-    gateway = Service("gateway", "gateway", "mesh-gateway", port=8443, proxy=Proxy(""))
+    gateway = Service("gateway", "gateway", "mesh-gateway", port=8443, proxy=Proxy("", authorized=True))
     log.apply(Register(node, replace(gateway, tagged_addresses={"wan": ServiceAddress("198.51.100.1", 443)})))
     log.fsm.take_changes()
     log.apply(Register(node, Service("web", "web")))
