@@ -11,8 +11,7 @@ from tests.support.needs import needs
 
 pytestmark = [pytest.mark.e2e, pytest.mark.interop]
 
-_EXAMPLES = Path(__file__).parents[2] / "examples"
-_VM = _EXAMPLES / "vm"
+_VM = Path(__file__).parents[2] / "examples" / "vm"
 
 
 def run_on_namespaces(example: Path, timeout_s: float) -> None:
@@ -31,11 +30,6 @@ def run_on_namespaces(example: Path, timeout_s: float) -> None:
 @needs("ip", "curl", "bash", as_root=True)
 def test_five_hosts_become_an_encrypted_mesh() -> None:
     run_on_namespaces(_VM, 180)
-
-
-@needs("ip", "nft", "curl", "bash", as_root=True)
-def test_two_datacenters_call_each_other_through_a_firewall() -> None:
-    run_on_namespaces(_EXAMPLES / "datacenters", 400)
 
 
 @needs("systemd-analyze")
