@@ -103,7 +103,7 @@ class Zone:
             )
         names = labels[: len(labels) - len(zone)]
         asker = Asker(self._agent_node, str(query.edns.subnet.address) if query.edns and query.edns.subnet else address)
-        lookup = _Lookup(settings, asked, asker, rng, small=query.edns is None)
+        lookup = _Lookup(settings, asked, asker, rng, small=query.edns is None, home=self.datacenter)
         try:
             items = yield from lookup.items(names, FOLLOW_DEPTH_MAX)
         except _Missing:
@@ -169,6 +169,7 @@ class _Lookup(msgspec.Struct, frozen=True):
     asker: Asker
     rng: random.Random
     small: bool
+    home: str  # the datacenter of this agent
 
     def items(self, labels: Sequence[str], depth: int) -> Steps[tuple[Item, ...]]:
         kind, names, suffixes = _taken_apart(labels, self.asked.type)
@@ -183,13 +184,17 @@ class _Lookup(msgspec.Struct, frozen=True):
         elif datacenter == self.asked.datacenter:
             found = yield from self._named(kind, names)
         else:
-            wan = self.settings.wan_addresses
-            there = replace(self, asked=replace(self.asked, datacenter=datacenter, wan_addresses=wan))
+            there = replace(self, asked=self._asked_in(datacenter))
             try:
                 found = yield from elsewhere(datacenter, there._named(kind, names))
             except UnknownDatacenter:
                 raise _Missing from None
         return (yield from self._followed(found, depth))
+
+    def _asked_in(self, datacenter: str) -> Asked:
+        """Return the question for records of this datacenter, which determines their node names and addresses."""
+        wan = self.settings.wan_addresses and datacenter != self.home
+        return replace(self.asked, datacenter=datacenter, wan_addresses=wan)
 
     def _is_intermediate(self, labels: Sequence[str]) -> Steps[bool]:
         """Return whether names can exist below a name without a lookup keyword, such as `dc2` or `east.peer`."""
@@ -292,7 +297,8 @@ class _Lookup(msgspec.Struct, frozen=True):
         ttl = self.settings.service_ttl(found.query.service.service)
         if found.query.dns_ttl:
             ttl = min(parse_duration_ns(found.query.dns_ttl) // 10**9, TTL_S_MAX)
-        return service_items(replace(self.asked, peer=found.peer), found.rows, ttl, self.settings) or ()
+        asked = self._asked_in(found.datacenter) if found.datacenter else replace(self.asked, peer=found.peer)
+        return service_items(asked, found.rows, ttl, self.settings) or ()
 
     def _followed(self, items: Sequence[Item], depth: int) -> Steps[tuple[Item, ...]]:
         """Resolve the host names that CNAME and SRV records point to, and add their addresses to the results.

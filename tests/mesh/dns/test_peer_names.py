@@ -1,4 +1,4 @@
-"""DNS names of a peer's services."""
+"""DNS names of a peer's services, and of those that a prepared query fails over to."""
 
 import random
 
@@ -9,7 +9,8 @@ import pytest
 from mesh.dns.message import decode_query, encode_reply
 from mesh.dns.settings import DnsSettings
 from mesh.dns.zone import Zone
-from mesh.model.command import PreparedQuerySet, VirtualIpsBegin
+from mesh.model.catalog import Node, Service
+from mesh.model.command import PreparedQuerySet, Register, VirtualIpsBegin
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
 from tests.support.acl_states import store_with
 from tests.support.datacenters import outcome
@@ -24,10 +25,11 @@ STORES = {
 }
 
 
-def ask(name, kind="A"):
+def ask(name, kind="A", stores=STORES, **settings):
     query = decode_query(dns.message.make_query(f"{name}.consul", kind).to_wire())
-    steps = Zone(DnsSettings(), "dc1", "n1").answer(query, "10.0.0.1", random.Random(1), unix_s=1.0, items_max=9)
-    return dns.message.from_wire(encode_reply(query, outcome(steps, STORES), bytes_max=65535, items_max=9))
+    zone = Zone(DnsSettings(**settings), "dc1", "n1")
+    steps = zone.answer(query, "10.0.0.1", random.Random(1), unix_s=1.0, items_max=9)
+    return dns.message.from_wire(encode_reply(query, outcome(steps, stores), bytes_max=65535, items_max=9))
 
 
 def values(name, kind="A"):
@@ -81,3 +83,22 @@ def test_intermediate_names_and_instances_behind_a_gateway_have_no_records(name)
 )  # fmt: skip
 def test_other_names_do_not_fall_back_to_local_records(name):
     assert ask(name).rcode() == dns.rcode.NXDOMAIN
+
+
+@pytest.mark.parametrize(
+    ("name", "holder", "translates", "address"),
+    [
+        ("near.query", "dc2", True, "198.51.100.7"),
+        ("near.query", "dc2", False, "10.0.0.7"),
+        ("near.query.dc2", "dc1", True, "10.0.0.7"),
+    ],
+)
+def test_a_query_that_fails_over_has_the_records_of_the_datacenter_with_the_instances(
+    name, holder, translates, address
+):
+    query = PreparedQuerySet(PreparedQuery("id", ServiceQuery("db", Failover(nearest_n=1)), name="near"))
+    node = Node("n7", "10.0.0.7", tagged_addresses={"lan_ipv4": "10.0.0.7", "wan_ipv4": "198.51.100.7"})
+    stores = dict.fromkeys(("dc1", "dc2"), store_with(query))
+    stores[holder] = store_with(Register(node, Service("db", "db", port=80)))
+    assert str(ask(name, "A", stores, wan_addresses=translates).answer[0][0]) == address
+    assert str(ask(name, "SRV", stores, wan_addresses=translates).answer[0][0]).endswith(f".{holder}.consul.")
