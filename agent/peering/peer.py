@@ -37,7 +37,7 @@ class Peer:
         self._scope, self._stream_scope = trio.CancelScope(), trio.CancelScope()
         self._streaming = trio.Lock()
         self._changed = trio.Event()
-        self._unsynced_at = trio.current_time()
+        self._unsynced_at = self._connected_at = trio.current_time()
         self._failure = ""  # the last one since the stream was synchronized
         self._attempts = 0
         self._is_deleted_there = False
@@ -70,7 +70,7 @@ class Peer:
                     await trio.sleep_until(max(self._budget.ready_at(), trio.current_time()))
                     self._budget.spend(STREAM_COST, trio.current_time())
                     stream = self.stream = Stream(self._context, self.peering, connection, self._budget, self._notify)
-                    self.link = stream.link
+                    self.link, self._connected_at = stream.link, trio.current_time()
                     self._failure = await stream.run()
                     self._is_deleted_there = stream.link.is_deleted
                     _LOG.debug("the stream with the peer %s ended: %s", self.peering.name, self._failure)
@@ -143,19 +143,26 @@ class Peer:
                 await changed.wait()
 
     def _state_command(self) -> PeeringSet | None:
+        peering = self._context.current(self.peering)
+        if peering is None:
+            return None
         state: PeeringState
+        grace_ago = trio.current_time() - self._context.timing.grace_s
         if self._is_deleted_there:
             state, problem = "TERMINATED", ""
         elif self.stream is not None and self._is_synced:
             state, problem, self._failure = "ACTIVE", self.stream.importer.problem, ""
         elif trio.current_time() < self._unsynced_at + self._context.timing.grace_s:
             return None
+        elif self.stream is not None and self._connected_at < grace_ago and peering.state == "FAILING":
+            # A peer that rejects every synchronization must not hide that reason by reconnecting.
+            former = f"; the last failure was: {self._failure}" if self._failure else ""
+            state, problem = "FAILING", f"connected again, and still synchronizing{former}"
         elif self.stream is None or self._failure:
             state, problem = "FAILING", self._failure or "the peer has not connected"
         else:
             return None  # the first synchronization is in progress
-        peering = self._context.current(self.peering)
-        return None if peering is None else with_state(self._context.store, peering, state, problem)
+        return with_state(self._context.store, peering, state, problem)
 
     def _log_state(self) -> None:
         if (peering := self._context.current(self.peering)) is not None:

@@ -84,6 +84,19 @@ async def test_no_peer_is_trusted_while_peering_is_disabled(tmp_path):
             await until(lambda: status(east) == (expected, is_enabled))  # noqa: B023
 
 
+async def test_a_long_synchronization_after_an_outage_is_reported(tmp_path, monkeypatch):
+    async with world(expect=1) as one, world(expect=1) as other:
+        east, west = await start_cluster(one, "east", data_dir=tmp_path), await start_cluster(other, "west")
+        await peer(west, east)
+        await until(lambda: state(west, "east") == "ACTIVE")
+        await east.kill()
+        del one.agents["east0"]
+        await until(lambda: state(west, "east") == "FAILING")
+        monkeypatch.setattr("mesh.peering.link.UPDATE_COST_MIN", 2**40)  # the second update waits for the budget
+        await start_cluster(one, "east", data_dir=tmp_path)
+        await until(lambda: "still synchronizing" in west.cluster.store.peerings.rows["east"].problem)
+
+
 async def test_a_cluster_with_the_longest_datacenter_name_can_be_dialed():
     async with world(expect=1) as one, world(expect=1) as other:
         east, west = await start_cluster(one, "e" * 64), await start_cluster(other, "west")
