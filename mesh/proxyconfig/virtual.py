@@ -178,6 +178,8 @@ class VirtualListeners:
                     sources += (here.remotes.clusters, here.remotes.gateway_rows, here.gateway_mode)
                 if rendered is None or len(before) != len(sources) or not all(map(operator.is_, before, sources)):
                     rendered = _render(service, upstream or implied_upstream(name), known, chain, entries, here)
+                    if upstream is None and _is_imported(service) and not any(known.instances.values()):
+                        rendered = rendered._replace(warnings=())  # peers also export services only for discovery
                 self._kept[service] = sources, rendered
             warnings.extend(rendered.warnings)
             tagged = (address for address in rendered.declared if address not in reserved and _take(taken, address, 0))

@@ -471,6 +471,8 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
             fix = "grant the permission to the service's token, correct its metadata, or finish upgrading the servers"
         elif remote := _REMOTE_UPSTREAM.match(problem.reason):
             fix = f"see the hop that fails: mesh explain -from SERVICE -to {remote[1]}"
+        elif "get a virtual IP on this host" in problem.reason:
+            fix = "call the others through upstreams with a local_bind_port, or have peers export fewer services"
         elif "not running yet" in problem.reason:
             fix = "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)

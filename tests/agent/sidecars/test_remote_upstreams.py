@@ -9,7 +9,7 @@ from agent.sidecars.chain_check import check_chains
 from agent.sidecars.facts import ASKED_AT_ONCE
 from agent.sidecars.remote_reads import IMPORT_WAIT_S, POLL_S, REMOTE_QUERIES
 from mesh.errors import Refused
-from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
+from mesh.model.catalog import PEER_PREFIX, Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.command import (
     ConfigEntrySet,
@@ -345,3 +345,14 @@ async def test_a_transparent_proxy_reaches_redirected_services_and_those_of_peer
         await backend.apply(RemoteClusterDelete(EAST))
         await settle()
         assert virtual() == {("240.0.0.1",): ["10.2.0.1"]}
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_a_peers_service_without_sidecars_is_a_problem_only_if_declared(autojump_clock, backend, is_declared):
+    await backend.apply(VirtualIpsBegin("240.0.0.0/4"))
+    await imports(backend, EAST)
+    upstreams = [Upstream("api", local_bind_port=9191, datacenter=f"{PEER_PREFIX}east")] if is_declared else []
+    async with caller(backend, *upstreams, mode="transparent") as agent:
+        await settle()
+        assert [one.service for one in agent.served().outbound if one.role == "virtual"] == ["api@peer=east"]
+        assert ("has no known instances" in problems(agent)) == is_declared
