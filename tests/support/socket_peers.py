@@ -114,17 +114,19 @@ class Application:
         self._name = name.encode()
         self._serve_one = {"http": self._answer, "tcp": self._echo, "greeter": self._greet}[kind]
         self._connections = set()
-        self._listener = None
+        self._listener = self._acceptor = None
         self.start()
 
     def start(self):
         self._listener = socket.create_server(self._address, backlog=512)
-        threading.Thread(target=self._accept, args=(self._listener,), daemon=True).start()
+        self._acceptor = threading.Thread(target=self._accept, args=(self._listener,), daemon=True)
+        self._acceptor.start()
 
     def stop(self):
         """As if the program had been killed: nobody listens, every connection is gone."""
         # shutdown, for a thread that waits in accept keeps a closed socket listening.
         self._listener.shutdown(socket.SHUT_RDWR)
+        self._acceptor.join(TIMEOUT_S)  # it may have accepted a connection that it has not recorded yet
         self._listener.close()
         for connection in tuple(self._connections):
             with contextlib.suppress(OSError):
