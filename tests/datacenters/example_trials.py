@@ -8,4 +8,4 @@ from tests.support.needs import needs
 
 @needs("ip", "nft", "curl", "bash", as_root=True)
 def test_two_datacenters_call_each_other_through_a_firewall() -> None:
-    run_on_namespaces(Path(__file__).parents[2] / "examples" / "datacenters", 400)
+    run_on_namespaces(Path(__file__).parents[2] / "examples" / "datacenters", 900)

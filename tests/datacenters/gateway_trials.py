@@ -105,7 +105,7 @@ def test_calls_through_the_remote_gateway_reach_every_instance_and_new_ones_too(
     call(sites, "remote", "api-1")
 
     wait_relayed(sites.west, "api")
-    assert is_routed(sites.west, "api")
+    wait_until(lambda: is_routed(sites.west, "api"), timeout_s=WAIT_S)
     assert "i-*.api.default.west.internal." in sites.west.command("proxy-config", "routes", "-service=wan")
 
 
@@ -145,7 +145,7 @@ def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(
 
     wait_relayed(north, "consul")
     wait_relayed(east, "*@peer=north")
-    assert is_routed(north, "shop")
+    wait_until(lambda: is_routed(north, "shop"), timeout_s=WAIT_S)
     rejected = count(north, "mesh_gateway_connections_rejected_total", 'reason="no_chain"')
     assert not is_routed(north, "private")
     wait_until(

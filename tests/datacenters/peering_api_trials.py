@@ -42,7 +42,7 @@ def discover_from_client(east, west):
     """Read a service of west on east's client agent, whose servers enforce ACLs."""
 
     def send(agent, method, path, body):
-        response = httpx.request(method, agent.url + path, json=body)
+        response = httpx.request(method, agent.url + path, json=body, timeout=20)
         assert response.status_code == 200, response.text
 
     def health(**params):

@@ -1,10 +1,13 @@
 """Peering streams through leader changes, cuts, CA rotations and mesh gateways, on servers in one process."""
 
+from contextlib import suppress
+
 import trio
 from msgspec.structs import replace
 
 from agent.config import PORT_OFF
 from agent.rpc.calls import AgentTlsCall, RenewServicesRoot
+from mesh.errors import MeshError
 from mesh.model.catalog import Node, Service
 from mesh.model.command import ConfigEntrySet, Deregister, Transaction
 from mesh.model.config_entry import ConfigEntry
@@ -12,7 +15,7 @@ from mesh.model.peering import peering_server_name
 from mesh.model.query import ListPeerings, ReadOptions
 from mesh.model.remotes import Origin
 from mesh.model.transaction import NodeOperation, ServiceOperation
-from tests.support.clusters import until, world
+from tests.support.clusters import WAIT_S, until, world
 from tests.support.peerings import (
     FAST,
     Relay,
@@ -36,6 +39,16 @@ def time_out_soon(*leaders) -> None:
             one.link._timing = replace(FAST, timeout_s=0.3)
 
 
+async def peer_despite_elections(acceptor, dialer, address: str) -> None:
+    """A busy machine may elect another leader during a call, which then fails. The next attempt has a new token."""
+    with trio.fail_after(WAIT_S):
+        while True:
+            with suppress(MeshError):
+                await peer(acceptor, dialer, address)
+                return
+            await trio.sleep(0.05)
+
+
 async def test_the_stream_survives_a_leader_change_on_each_side():
     async with world() as one, world() as other:
         await start_cluster(one, "east", 3)
@@ -45,7 +58,7 @@ async def test_the_stream_survives_a_leader_change_on_each_side():
         # The only address leads to a follower, which relays to whichever server leads.
         async with trio.open_nursery() as nursery:
             relay = await nursery.start(Relay(lambda: east.cluster.peering.port.number).run)
-            await peer(east, west, relay.address)
+            await peer_despite_elections(east, west, relay.address)
             await until(lambda: imported_nodes(west, "east") == ["a"])
             for cluster in (one, other):
                 await (await cluster.wait_for_leader()).kill()

@@ -95,7 +95,7 @@ def servers(tmp_path_factory):
 def greet(listener):
     with suppress(OSError):
         while True:
-            with listener.accept()[0] as connection:
+            with listener.accept()[0] as connection, suppress(ConnectionError):  # a deny may reset it
                 connection.sendall(b"hello")
 
 

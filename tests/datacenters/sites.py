@@ -353,7 +353,8 @@ def establish(acceptor: Site, dialer: Site) -> float:
     attempts = []
 
     def is_accepted() -> bool:
-        attempts.append((time.monotonic(), *dialer.server.request("POST", "/v1/peering/establish", body)))
+        started_at = time.monotonic()
+        attempts.append((started_at, *dialer.server.request("POST", "/v1/peering/establish", body, timeout_s=WAIT_S)))
         return attempts[-1][1] == 200
 
     dialer.server.wait(is_accepted, lambda: attempts[-1])

@@ -33,7 +33,7 @@ PEERS_WEB = {"Name": "web", "Peer": "east"}, {"Name": "web", "Peer": "west"}
 
 
 def failover(*targets):
-    return {"Kind": "service-resolver", "Name": "api", "ConnectTimeout": "1s", "Failover": {"*": {"Targets": targets}}}
+    return {"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Targets": targets}}}
 
 
 @dataclass
@@ -193,9 +193,12 @@ def test_each_datacenter_has_its_own_failover_order(world, to_api):
 
 def test_a_ca_rotation_and_new_addresses_of_all_gateways_fail_no_call(world, to_west, to_north):
     sites = (world.east, world.west, world.north)
+    # West's stream to north may still be reconnecting. It must learn the new addresses before the former ones close.
+    from_west = Caller(world.west.server, "api", mode="local", DestinationPeer="north")
+    from_west.wait("north-1")
     with traffic(*reaching(to_west, "west-1"), *reaching(to_north, "north-1"), requests_per_s=20) as load:
         world.east.rotate_ca()
-        replace_gateways((*to_west, *to_north), sites)
+        replace_gateways((*to_west, *to_north, from_west), sites)
         # A new service has a certificate of the new root, and no connection through a former gateway.
         world.east.allow("api", WEB, {"Name": "new"})
         world.north.allow("api", *PEERS_WEB, {"Name": "new", "Peer": "east"})

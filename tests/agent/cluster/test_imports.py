@@ -2,6 +2,7 @@
 
 import trio
 
+from agent.gossip.servers import CLUSTER_TAG
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import Deregister, Register
 from mesh.model.query import ListImportedHealth, StandingRead
@@ -45,8 +46,9 @@ async def test_a_watched_service_is_imported_and_outlives_its_datacenter():
         await watch_until(server, ["b"])
         assert list(table.services[WEST]) == ["api"]
         await until(lambda: table.clusters[WEST].gateways == (GatewayAddress("10.0.0.9", 8443),))
+        await until(lambda: table.clusters[WEST].roots_pem and not table.clusters[WEST].problem)
         roots = (west.cluster.store.signing_root().root_cert_pem,)
-        assert (table.clusters[WEST].roots_pem, table.clusters[WEST].problem) == (roots, "")
+        assert table.clusters[WEST].roots_pem == roots
 
         await west.kill()
         await until(lambda: table.clusters[WEST].problem)
@@ -75,6 +77,7 @@ async def test_a_second_cluster_with_a_datacenters_name_is_reported_and_never_tr
         await until(lambda: WEST in table.clusters and table.clusters[WEST].roots_pem)
         roots = table.clusters[WEST].roots_pem
 
+        await until(lambda: CLUSTER_TAG in namesake.cluster.wan.gossip.local_member().tags)
         await pool.join(["{}:{}".format(*namesake.cluster.wan.gossip.address)])
         await until(lambda: "belong to different clusters" in table.clusters[WEST].problem)
         await west.kill()

@@ -194,7 +194,7 @@ async def test_gateways_spread_requests_and_a_dead_one_costs_nothing(autojump_cl
         await imports(dc1, dc2, (first.address, second.address))
         hashed = {"Policy": "ring_hash", "HashPolicies": [{"Field": "header", "FieldValue": "x-user"}]}
         await dc1.apply(THROUGH_GATEWAYS, resolver(Failover=FAILOVER["Failover"], LoadBalancer=hashed))
-        by_user = [await served(dc1, 2, headers={"x-user": str(user)}) for user in range(12)]
+        by_user = [await served(dc1, 2, headers={"x-user": str(user)}) for user in range(32)]
         assert all(len(one) == 1 for one in by_user)
         assert len(sum(by_user, Counter())) > 2
         await dc1.apply(THROUGH_GATEWAYS, resolver(Redirect={"Datacenter": "dc2"}))

@@ -6,7 +6,8 @@ from agent.peering.connection import Target, dial
 from mesh.model.peering import Peering
 
 
-async def test_a_local_gateway_is_dialed_again_while_a_direct_address_does_not_respond():
+async def test_a_local_gateway_is_dialed_again_while_a_direct_address_does_not_respond(monkeypatch):
+    monkeypatch.setattr("agent.peering.connection.HANDSHAKE_S", 120.0)  # the direct attempt must outlast the test
     (gateway,), (direct,) = [await trio.open_tcp_listeners(0, host="127.0.0.1") for _ in range(2)]
     first, second = (f"127.0.0.1:{one.socket.getsockname()[1]}" for one in (gateway, direct))
     targets = Target(first, allows_loopback=True, is_local_gateway=True), Target(second, allows_loopback=True)
