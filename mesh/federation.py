@@ -24,10 +24,11 @@ class RemoteServer(Protocol):
     def cluster_id(self) -> str: ...
 
 
-def import_problem(servers: Sequence[RemoteServer], trusted: str = "") -> str:
+def import_problem(servers: Sequence[RemoteServer], trusted: str = "", offered: str = "") -> str:
     """Return why nothing may be imported from the datacenter with these servers, or "" if it may.
 
-    `trusted` is its stored trust domain. Another cluster gets its name only after the trusted one's servers have left.
+    `trusted` is its stored trust domain, and `offered` that of the roots which it has just sent. Another cluster gets
+    its name only after the trusted one's servers have left.
     """
     alive = sorted((one for one in servers if one.alive), key=lambda one: one.name)
     if not alive:
@@ -42,6 +43,8 @@ def import_problem(servers: Sequence[RemoteServer], trusted: str = "") -> str:
             f"its server {min(clusters.values())} belongs to another cluster than the unreachable {former[0].name}; "
             "give each datacenter its own name, or remove the former servers with `mesh force-leave -wan`"
         )
+    if former and offered not in ("", trusted):  # from a server whose tags do not name its cluster yet
+        return f"a server of another cluster than {former[0].name} has responded; give each datacenter its own name"
     older = [one.name for one in alive if not knows(one.formats, IMPORTS_FORMAT)]
     if older:
         return f"its server {older[0]} runs an earlier release, which cannot serve calls between datacenters"

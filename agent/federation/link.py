@@ -100,11 +100,11 @@ class Link:
         self._require_servers()
         return answer
 
-    def _servers_problem(self) -> str:
-        return import_problem(self._federation.servers(self._origin.datacenter), self._cluster.trust_domain)
+    def _servers_problem(self, offered: str = "") -> str:
+        return import_problem(self._federation.servers(self._origin.datacenter), self._cluster.trust_domain, offered)
 
-    def _require_servers(self) -> None:
-        if problem := self._servers_problem():
+    def _require_servers(self, offered: str = "") -> None:
+        if problem := self._servers_problem(offered):
             raise DatacenterAway(problem)
 
     async def _follow_roots(self) -> None:
@@ -117,6 +117,7 @@ class Link:
                 with trio.CancelScope() as self._roots_query:
                     try:
                         answer = await self._read(GetCaRoots(), options)
+                        self._require_servers(answer.value.trust_domain)
                     except MeshError as error:
                         self._set_problem(str(error))
                         raise

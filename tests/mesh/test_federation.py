@@ -35,3 +35,10 @@ def test_another_cluster_takes_over_a_name_only_after_the_trusted_one_has_left()
     assert "force-leave" in import_problem((server("one", alive=False), other), "a.consul")
     assert import_problem((server("one", alive=False), other), "b.consul") == ""
     assert import_problem((server("one", alive=False, left=True), other), "a.consul") == ""
+
+
+def test_the_roots_of_another_cluster_are_rejected_before_its_servers_tags_name_it():
+    unnamed = server("two", cluster_id="")
+    assert "another cluster than one" in import_problem((server("one"), unnamed), "a.consul", "b.consul")
+    assert import_problem((server("one"), unnamed), "a.consul", "a.consul") == ""
+    assert import_problem((server("one", alive=False, left=True), unnamed), "a.consul", "b.consul") == ""
