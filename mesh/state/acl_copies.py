@@ -25,9 +25,9 @@ from mesh.model.acl import (
     secret_digest,
 )
 from mesh.model.command import AclCopy, AclDelete, AclSet
-from mesh.state.change_log import REMEMBERED_MAX as REMEMBERED_MAX
 from mesh.state.change_log import ChangeLog
 
+REMEMBERED_MAX = 4096  # recent changes to keep; a receiver that missed more gets a full listing
 PAGE_ROWS_MAX = 512
 PAGE_BYTES_MAX = 256 * 1024  # of policy text, so that one log entry does not delay others
 
@@ -42,7 +42,7 @@ class RecentChanges(ChangeLog[AclKey]):
     """The log of the ACL objects that changed recently, with a cache for full listings."""
 
     def __init__(self, since: int = 0) -> None:
-        super().__init__(since)
+        super().__init__(since, changes_max=REMEMBERED_MAX)
         self._keys: list[AclKey] | None = None
 
     def add(self, index: int, key: AclKey) -> None:

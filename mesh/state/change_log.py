@@ -3,15 +3,14 @@
 from collections import deque
 from typing import Generic, TypeVar
 
-REMEMBERED_MAX = 4096  # recent changes to keep; a receiver that missed more compares or lists all rows
-
 KeyT = TypeVar("KeyT")
 
 
 class ChangeLog(Generic[KeyT]):
     """The keys of changed rows, oldest first. It covers the Raft indexes from `since` (exclusive) to `last`."""
 
-    def __init__(self, since: int = 0) -> None:
+    def __init__(self, since: int, *, changes_max: int) -> None:
+        self._changes_max = changes_max
         self.since = self.last = since
         self._changes: deque[tuple[int, KeyT]] = deque()
 
@@ -19,7 +18,7 @@ class ChangeLog(Generic[KeyT]):
         """Record that a row changed at the Raft index `index`."""
         self.last = index
         self._changes.append((index, key))
-        if len(self._changes) > REMEMBERED_MAX:
+        if len(self._changes) > self._changes_max:
             self.since = self._changes.popleft()[0]
 
     def after(self, index: int) -> list[tuple[int, KeyT]]:

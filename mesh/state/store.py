@@ -82,6 +82,8 @@ from mesh.state.watch import AGENT_TLS, AUTOPILOT, FORMATS, INTENTION_DEFAULT, W
 
 _LINKED_IPS = "linked services have virtual IPs"  # a format change
 
+ENTRY_CHANGES_MAX = 4096  # recent changes to keep; a secondary that missed more compares all entries
+
 
 class Store:
     """The in-memory tables of the replicated state. Rows are immutable, so results stay valid after later writes."""
@@ -108,7 +110,7 @@ class Store:
         self.formats = 0  # the format level in effect; see mesh.model.formats
         self.restored_index = 0  # the index of the last restore applied here; not replicated
         self.summaries = Summaries()  # a cache; not replicated
-        self.entry_changes: ChangeLog[EntryKey] = ChangeLog()  # since this state was loaded; not replicated
+        self.entry_changes = ChangeLog[EntryKey](0, changes_max=ENTRY_CHANGES_MAX)  # not replicated
 
     @property
     def cluster_id(self) -> str:

@@ -29,7 +29,7 @@ from mesh.model.command import (
 )
 from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
-from mesh.state import change_log, replica_batches, snapshot
+from mesh.state import replica_batches, snapshot
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from mesh.state.watch import WatchRegistry
@@ -153,7 +153,7 @@ async def test_a_deny_arrives_within_a_round_trip_and_an_idle_link_writes_nothin
 
 @pytest.mark.parametrize("remembered", [2, 4096])
 async def test_both_sides_write_during_a_cut_of_ten_minutes_and_converge(remembered, monkeypatch, autojump_clock):
-    monkeypatch.setattr(change_log, "REMEMBERED_MAX", remembered)
+    monkeypatch.setattr("mesh.state.store.ENTRY_CHANGES_MAX", remembered)
     async with datacenters() as (primary, secondary, _):
         secondary.is_cut = True
         primary.write(IntentionDelete("first", "db"))

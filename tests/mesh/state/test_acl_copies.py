@@ -21,7 +21,7 @@ from mesh.model.acl import (
     Rule,
 )
 from mesh.model.command import AclBootstrap, AclDelete, AclSet, Change
-from mesh.state import acl_copies, change_log, snapshot
+from mesh.state import acl_copies, snapshot
 from mesh.state.acl import AclTable
 from mesh.state.acl_copies import Copying, RecentChanges, belongs_elsewhere, news
 from mesh.state.store import Store
@@ -112,7 +112,7 @@ def fresh(cluster_id: str = "there") -> tuple[Datacenter, Datacenter]:
 @given(steps=steps)
 def test_whoever_follows_has_in_the_end_what_there_is(steps: list[tuple[str, Change]], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(acl_copies, "PAGE_ROWS_MAX", 2)
-    monkeypatch.setattr(change_log, "REMEMBERED_MAX", 6)
+    monkeypatch.setattr(acl_copies, "REMEMBERED_MAX", 6)
     here, there, copying = Datacenter("here"), Datacenter("there"), Copying()
     for where, command in steps:
         match where:
@@ -259,7 +259,7 @@ def test_a_copy_that_is_written_here_is_this_datacenters_own_from_then_on():
 
 
 def test_changes_are_remembered_up_to_a_limit(monkeypatch):
-    monkeypatch.setattr(change_log, "REMEMBERED_MAX", 2)
+    monkeypatch.setattr(acl_copies, "REMEMBERED_MAX", 2)
     recent = RecentChanges(5)
     for index in (6, 7, 7):
         recent.add(index, ("token", str(index)))
