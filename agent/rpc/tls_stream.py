@@ -47,6 +47,7 @@ class TlsStream(trio.abc.Stream):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._incoming.write(received)
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side, server_name)
+        self._has_ended = False  # the peer's close_notify came with the last data
 
     async def do_handshake(self, pace: Callable[[], Awaitable[None]] | None = None) -> None:
         """Perform the TLS handshake. If `pace` is given, await it before processing newly read data.
@@ -125,6 +126,8 @@ class TlsStream(trio.abc.Stream):
 
     def _read(self, wanted: int) -> bytes | None:
         """Decrypt and return up to `wanted` bytes of already received data, or None if no TLS record is complete."""
+        if self._has_ended:
+            return b""
         if not self._incoming.pending and not self._tls.pending():
             return None  # skip OpenSSL: an empty read costs as much as reading a record
         try:
@@ -138,12 +141,13 @@ class TlsStream(trio.abc.Stream):
         if not self._incoming.pending or len(data) == wanted:
             return data
         parts, size = [data], len(data)
-        while size < wanted:
+        while size < wanted and not self._has_ended:
             try:
                 parts.append(self._tls.read(wanted - size))
             except ssl.SSLError:  # no complete record is left; a real error recurs on the next read
                 break
             size += len(parts[-1])
+            self._has_ended = not parts[-1]  # after a close_notify, every read is empty and raises nothing
         return b"".join(parts)
 
     async def aclose(self) -> None:
