@@ -1,4 +1,4 @@
-"""The TLS stream of the server port, the HTTPS API and xDS, against a peer that ends TLS properly."""
+"""The TLS stream of the server port and the peering port, against a peer that ends TLS properly."""
 
 import ssl
 
