@@ -5,6 +5,7 @@ ENVOY  := .envoy
 PROMETHEUS := .prometheus
 TERRAFORM := .terraform
 GO     := .go
+CONSUL := .consul
 TRAEFIK := .traefik
 H2SPEC := .h2spec
 IMAGE  := dist/mesh-image.tar
@@ -17,7 +18,7 @@ BIN    := $(VENV)/bin
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways datacenters datacenters-long diagnosis docs format clean
+.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways datacenters datacenters-long migrate diagnosis docs format clean
 
 help:            ## Show the targets
 	@grep -hE '^[a-z]+: .*## |^[a-z]+:  *## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | sort | awk -F'\t' '{printf "  make %-10s %s\n", $$1, $$2}'
@@ -180,6 +181,11 @@ $(TRAEFIK)/.ready:
 	@micromamba create --yes --quiet --prefix $(CURDIR)/$(TRAEFIK) --channel conda-forge --override-channels traefik >/dev/null
 	@touch $@
 
+$(CONSUL)/.ready:
+	@echo "Setting up $(CONSUL) (once)"
+	@micromamba create --yes --quiet --prefix $(CURDIR)/$(CONSUL) --channel conda-forge --override-channels consul=1.7.3 >/dev/null
+	@touch $@
+
 $(H2SPEC)/h2spec: $(GO)/.ready
 	@echo "Building $@ (once)"
 	@GOBIN=$(CURDIR)/$(H2SPEC) $(GO)/bin/go install github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
@@ -204,6 +210,9 @@ datacenters: bytecode  ## Try federation, peering and failover with real agents 
 datacenters-long: bytecode
 	$(BIN)/python -m pytest -rsP tests/datacenters/long/*_trials.py $(ARGS)
 
+migrate: bytecode $(CONSUL)/.ready  ## Move a real Consul cluster to Mesh, and send requests through converted manifests
+	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/migrate/*_trials.py $(ARGS)
+
 # In a network namespace of its own, because the tests add firewall rules. They mostly wait, so many run concurrently.
 diagnosis: bytecode  ## Break real clusters, and check that `mesh check` names each cause (needs root)
 	unshare --net sh -c 'ip link set lo up && exec "$$@"' sh \
@@ -221,4 +230,4 @@ format: $(VENV)/.ready  ## Format the code
 	$(BIN)/ruff format .
 
 clean:  ## Remove everything that the targets made
-	rm -rf $(VENV) $(ENVOY) $(PROMETHEUS) $(TERRAFORM) $(TRAEFIK) $(H2SPEC) $(GO) $(INSTALLED) $(SCRIPTS) .site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(ENVOY) $(PROMETHEUS) $(TERRAFORM) $(TRAEFIK) $(H2SPEC) $(GO) $(CONSUL) $(INSTALLED) $(SCRIPTS) .site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
