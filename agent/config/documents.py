@@ -109,16 +109,19 @@ def _read_toml(text: str) -> object:
     return tomllib.loads(text)
 
 
-def read_yaml(text: str, *, values_max: int = VALUES_MAX, aliases: AliasBudget | None = None) -> object:
+def read_yaml(
+    text: str, *, values_max: int = VALUES_MAX, aliases: AliasBudget | None = None, local_tags: bool = False
+) -> object:
     """Parse a single YAML document. Raises MisplacedYaml if it is invalid, too deeply nested or too large.
 
-    `values_max` limits the number of values. `aliases`, if given, limits how much YAML aliases may expand to.
+    `values_max` limits the number of values. `aliases`, if given, limits how much YAML aliases may expand to. With
+    `local_tags`, a value such as `!Ref x` becomes `{"!Ref": "x"}`.
     """
     check_yaml(text, values_max, aliases)
     try:
         with yaml_loader(text) as loader:
             node = loader.get_single_node()
-            return {} if node is None else _YamlReader(loader).value(node, 0)
+            return {} if node is None else _YamlReader(loader, local_tags=local_tags).value(node, 0)
     except RecursionError:
         raise MisplacedYaml(f"nested deeper than {JSON_DEPTH_MAX} levels") from None
 
@@ -126,13 +129,17 @@ def read_yaml(text: str, *, values_max: int = VALUES_MAX, aliases: AliasBudget |
 class _YamlReader:
     """Converter from YAML nodes to values. As in the other formats, keys are unique strings and dates stay strings."""
 
-    def __init__(self, loader: "yaml.SafeLoader") -> None:
+    def __init__(self, loader: "yaml.SafeLoader", *, local_tags: bool) -> None:
+        self._local_tags = local_tags
         self._construct: Callable[[object], object] = loader.construct_object
 
     def value(self, node: "yaml.Node", depth: int) -> object:
         content, tag, mark = node.value, str(node.tag), node.start_mark
         if depth > JSON_DEPTH_MAX:
             raise MisplacedYaml.at(mark, f"nested deeper than {JSON_DEPTH_MAX} levels")
+        if self._local_tags and tag.startswith("!"):
+            untagged = {"sequence": ":seq", "mapping": ":map"}.get(node.id, ":str")
+            return {tag: self.value(type(node)(untagged, content, mark), depth + 1)}
         if tag.endswith(":seq"):
             items = Items(self.value(item, depth + 1) for item in content)
             items.written = _written(zip(range(len(items)), content, items, strict=True))

@@ -1,11 +1,13 @@
-"""Operations on the source text of one manifest: finding unrendered templates, and setting the namespace."""
+"""Operations on the source text of one manifest: finding keys and unrendered templates, and setting the namespace."""
 
 import json
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from agent.parsing.yaml_limits import MisplacedYaml
+from mesh.resources.schema import Keys
 
 if TYPE_CHECKING:
     import yaml
@@ -22,6 +24,39 @@ _HELM_ACTION: Final = re.compile(
 def misplaced_at(source: str, at: int, problem: str) -> MisplacedYaml:
     """Return an error for the character at offset `at`."""
     return MisplacedYaml(problem, source.count("\n", 0, at) + 1, at - source.rfind("\n", 0, at))
+
+
+def yaml_root(source: str) -> "yaml.Node | None":
+    """Return the root node of a document whose limits were checked, or None if it is not valid YAML."""
+    import yaml
+
+    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(source.replace("\t", " "))
+    try:
+        return loader.get_single_node()
+    except yaml.YAMLError:
+        return None
+    finally:
+        loader.dispose()
+
+
+def node_at(root: "yaml.Node", keys: Keys) -> "tuple[yaml.Node, yaml.Node]":
+    """Return the nodes of the key and the value at a key path, or at its closest existing parent."""
+    import yaml
+
+    key = node = root
+    for name in keys:
+        if isinstance(name, int) and isinstance(node, yaml.SequenceNode) and name < len(node.value):
+            key = node = node.value[name]
+        elif isinstance(node, yaml.MappingNode) and name in _members(node):
+            key, node = _members(node)[name]
+        else:
+            break
+    return key, node
+
+
+@lru_cache(maxsize=16)  # each member of a mapping may have a fault
+def _members(node: "yaml.MappingNode") -> "dict[str | int, tuple[yaml.Node, yaml.Node]]":
+    return {pair[0].value: pair for pair in reversed(node.value) if isinstance(pair[0].value, str)}
 
 
 def template_in_unparsed(source: str) -> MisplacedYaml | None:

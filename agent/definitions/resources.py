@@ -16,9 +16,11 @@ from agent.definitions.config_entry import checked_config_entry
 from agent.definitions.manifest_text import (
     as_json,
     misplaced_at,
+    node_at,
     template_in_parsed,
     template_in_unparsed,
     with_namespace,
+    yaml_root,
 )
 from agent.definitions.named_fields import keys_named
 from agent.parsing.notices import collected
@@ -142,6 +144,11 @@ def parsed_documents(text: str) -> Iterator[tuple[str, object]]:
             yield piece.source, _value(piece.source, aliases)
         except MisplacedYaml as error:
             raise MisplacedYaml(error.problem, piece.line + max(error.line, 1), error.column) from None
+
+
+def split_documents(text: str) -> Iterator[tuple[str, int]]:
+    """Yield the source of each document in a manifest, with the number of lines before it."""
+    return ((piece.source, piece.line) for piece in _pieces("", text))
 
 
 class _Piece(msgspec.Struct, frozen=True):
@@ -498,37 +505,11 @@ def _node(source: str, keys: Keys) -> "tuple[yaml.Node, yaml.Node] | None":
 
     If the path does not exist, use its closest existing parent. Return None if `source` cannot be parsed as YAML.
     """
-    import yaml
-
-    key = node = _root(source)
-    if node is None:
-        return None
-    for name in keys:
-        if isinstance(name, int) and isinstance(node, yaml.SequenceNode) and name < len(node.value):
-            key = node = node.value[name]
-        elif isinstance(node, yaml.MappingNode) and name in _members(node):
-            key, node = _members(node)[name]
-        else:
-            break
-    return key, node
+    root = _root(source)
+    return None if root is None else node_at(root, keys)
 
 
-@lru_cache(maxsize=16)  # each member of a mapping may have a fault
-def _members(node: "yaml.MappingNode") -> "dict[str | int, tuple[yaml.Node, yaml.Node]]":
-    return {pair[0].value: pair for pair in reversed(node.value) if isinstance(pair[0].value, str)}
-
-
-@lru_cache(maxsize=1)  # a document may have a thousand faults
-def _root(source: str) -> "yaml.Node | None":
-    import yaml
-
-    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(source.replace("\t", " "))
-    try:
-        return loader.get_single_node()
-    except yaml.YAMLError:
-        return None
-    finally:
-        loader.dispose()
+_root = lru_cache(maxsize=1)(yaml_root)  # a document may have a thousand faults
 
 
 def _place(source: str, keys: Keys) -> tuple[int, int]:

@@ -1,0 +1,1 @@
+"""The drivers of `mesh migrate`. An agent imports none of them."""
