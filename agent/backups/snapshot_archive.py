@@ -93,7 +93,11 @@ def read_archive(file: IO[bytes], folder: str | None) -> tuple[ArchiveMeta, IO[b
     return meta, state
 
 
-def _verified(file: IO[bytes], state: IO[bytes]) -> ArchiveMeta:
+def unpack_archive(file: IO[bytes], state: IO[bytes]) -> bytes:
+    """Write the state.bin of an archive of Mesh or Consul to `state`, and return its meta.json.
+
+    Raises ProtocolError if the archive is incomplete or altered.
+    """
     small: dict[str, bytes] = {}
     digest = hashlib.sha256()
     try:
@@ -118,8 +122,24 @@ def _verified(file: IO[bytes], state: IO[bytes]) -> ArchiveMeta:
     wanted = f"{hashlib.sha256(small[_META]).hexdigest()}  {_META}\n{digest.hexdigest()}  {_STATE}\n"
     if sorted(small[_SUMS].decode("ascii", "replace").splitlines()) != sorted(wanted.splitlines()):
         raise ProtocolError("the archive is damaged or was altered: its checksums do not match its content")
+    return small[_META]
+
+
+def is_from_consul(meta_json: bytes) -> bool:
+    """Return whether an archive's meta.json was written by Consul, which lists the Raft peers in it."""
     try:
-        meta = msgspec.json.decode(small[_META], type=ArchiveMeta)
+        fields = msgspec.json.decode(meta_json, type=dict[str, msgspec.Raw])
+    except (msgspec.DecodeError, ValueError):
+        return False
+    return "Datacenter" not in fields and ("Configuration" in fields or "Peers" in fields)
+
+
+def _verified(file: IO[bytes], state: IO[bytes]) -> ArchiveMeta:
+    meta_json = unpack_archive(file, state)
+    if is_from_consul(meta_json):
+        raise ProtocolError("this is a snapshot of Consul; import it with `mesh migrate consul -snapshot FILE`")
+    try:
+        meta = msgspec.json.decode(meta_json, type=ArchiveMeta)
     except (msgspec.DecodeError, ValueError) as error:
         raise ProtocolError(f"the archive's meta.json is invalid: {error}") from error
     if meta.version != ARCHIVE_VERSION:

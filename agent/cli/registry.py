@@ -92,6 +92,7 @@ SECTIONS: dict[str, dict[str, Listed]] = {
         "keyring": Listed("agent.cli.security.keyring", "keyring", "Manage gossip encryption keys"),
         "login": Listed("agent.cli.acl.login", "login", "Log in with an auth method to get an ACL token"),
         "logout": Listed("agent.cli.acl.login", "logout", "Destroy an ACL token created by `login`"),
+        "migrate": Listed("agent.cli.migrate.group", "migrate", "Move to Mesh from Consul, AWS App Mesh or Linkerd"),
         "operator": Listed("agent.cli.operations.operator", "operator", "Manage Raft peers and autopilot"),
         "replication": Listed(
             "agent.cli.operations.replication", "replication", "Replicate config entries from the primary datacenter"

@@ -302,21 +302,41 @@ def _reason(error: Exception) -> str:
 
 def connect(*, failure_status: int = 1, answer_timeout_s: float = _ANSWER_TIMEOUT_S) -> Api:
     """Create a client for the agent that the current command's flags and the environment specify."""
-    address = _setting("http-addr") or API_FLAGS["http-addr"].default
-    scheme, _, rest = address.rpartition("://")
-    if scheme not in ("", "http", "https", "unix"):
-        raise click.BadParameter(f"{address!r} is neither host:port, http(s):// nor unix://", param_hint="-http-addr")
-    is_secure = scheme == "https" or _is_on("CONSUL_HTTP_SSL", otherwise=False)
-    base_url = f"{'https' if is_secure else 'http'}://"
-    base_url += "localhost" if scheme == "unix" else f"127.0.0.1{rest}" if rest.startswith(":") else rest
-    # Loading the system's CA certificates takes longer than most commands, so do it only for HTTPS.
-    verify = _verification() if is_secure else False
-    name, _, password = os.environ.get("CONSUL_HTTP_AUTH", "").partition(":")
-    token = _token()
+    address = agent_address()
+    return Api(http_client(address, answer_timeout_s), address, default_params(), failure_status=failure_status)
+
+
+def agent_address() -> str:
+    """Return the value of -http-addr, or its default."""
+    return _setting("http-addr") or API_FLAGS["http-addr"].default
+
+
+def default_params() -> dict[str, str]:
+    """Return the query parameters that the current command's flags add to every request."""
     parameters = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
     defaults = {parameter: _setting(flag) for flag, parameter in parameters.items() if _setting(flag)}
     if click.get_current_context().params.get("stale"):
         defaults["stale"] = ""
+    return defaults
+
+
+def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> httpx.Client:
+    """Create an HTTP client with the token and TLS settings of the current command, which closes it at its end.
+
+    With a `prefix`, the settings come only from the flags whose names start with it, and not from the environment.
+    """
+    scheme, _, rest = address.rpartition("://")
+    flag = f"-{prefix}http-addr"
+    if scheme not in ("", "http", "https", "unix"):
+        raise click.BadParameter(f"{address!r} is neither host:port, http(s):// nor unix://", param_hint=flag)
+    is_secure = scheme == "https" or (not prefix and _is_on("CONSUL_HTTP_SSL", otherwise=False))
+    base_url = f"{'https' if is_secure else 'http'}://"
+    base_url += "localhost" if scheme == "unix" else f"127.0.0.1{rest}" if rest.startswith(":") else rest
+    # Loading the system's CA certificates takes longer than most commands, so do it only for HTTPS.
+    verify = _verification(prefix) if is_secure else False
+    name, _, password = ("" if prefix else os.environ.get("CONSUL_HTTP_AUTH", "")).partition(":")
+    token = _token(prefix)
+    server_name = _setting(f"{prefix}tls-server-name").partition(":")[0]  # it may be an address
     try:
         http = httpx.Client(
             base_url=base_url,
@@ -324,25 +344,29 @@ def connect(*, failure_status: int = 1, answer_timeout_s: float = _ANSWER_TIMEOU
             verify=verify,
             headers={"X-Consul-Token": token} if token else {},
             auth=(name, password) if name else None,
-            event_hooks={"request": [partial(_expect_name, server_name)] if (server_name := _server_name()) else []},
+            event_hooks={"request": [partial(_expect_name, server_name)] if server_name else []},
             timeout=httpx.Timeout(answer_timeout_s, connect=_CONNECT_TIMEOUT_S),
             trust_env=False,
         )
         click.get_current_context().call_on_close(http.close)
         http.build_request("GET", "/")
     except (httpx.InvalidURL, httpx.UnsupportedProtocol, ValueError) as error:
-        raise click.BadParameter(f"{address!r} is not a valid address: {error}", param_hint="-http-addr") from error
-    return Api(http, address, defaults, failure_status=failure_status)
+        raise click.BadParameter(f"{address!r} is not a valid address: {error}", param_hint=flag) from error
+    return http
 
 
 def _setting(name: str) -> str:
     """Return the value of the flag `name`, falling back to the flag's environment variable and then to ""."""
-    given = click.get_current_context().params.get(name.replace("-", "_"))
-    return str(given or _variable(name))
+    return _flag(name) or _variable(name)
+
+
+def _flag(name: str) -> str:
+    return str(click.get_current_context().params.get(name.replace("-", "_")) or "")
 
 
 def _variable(name: str) -> str:
-    return next(filter(None, map(os.environ.get, API_FLAGS[name].variables)), "")
+    variables = API_FLAGS[name].variables if name in API_FLAGS else ()
+    return next(filter(None, map(os.environ.get, variables)), "")
 
 
 def _is_on(variable: str, *, otherwise: bool) -> bool:
@@ -355,36 +379,30 @@ def _is_on(variable: str, *, otherwise: bool) -> bool:
     return value
 
 
-def _server_name() -> str:
-    return _setting("tls-server-name").partition(":")[0]  # it may be an address
-
-
 def _expect_name(server_name: str, request: httpx.Request) -> None:
     request.extensions["sni_hostname"] = server_name
 
 
-def _token() -> str:
+def _token(prefix: str) -> str:
     """Return the ACL token. Flags override the environment, and a token file overrides a literal token."""
-    flags = click.get_current_context().params
-    for file, token in (
-        (flags.get("token_file"), flags.get("token")),
-        (_variable("token-file"), _variable("token")),
-    ):
+    for lookup in (_flag, _variable):
+        file, token = lookup(f"{prefix}token-file"), lookup(f"{prefix}token")
         try:
             kept = saved_text(Path(file).read_bytes()).strip() if file else ""
         except (OSError, ValueError) as error:
-            raise click.BadParameter(f"cannot read {file}: {_reason(error)}", param_hint="-token-file") from error
+            text = f"cannot read {file}: {_reason(error)}"
+            raise click.BadParameter(text, param_hint=f"-{prefix}token-file") from error
         if kept or token:
-            return kept or str(token).strip()  # a Kubernetes Secret made from a file ends with a newline
+            return kept or token.strip()  # a Kubernetes Secret made from a file ends with a newline
     return ""
 
 
-def _verification() -> ssl.SSLContext:
+def _verification(prefix: str) -> ssl.SSLContext:
     """Build the TLS context for HTTPS: the trusted CAs and the client certificate."""
-    ca_file, ca_path, certificate = map(_setting, ("ca-file", "ca-path", "client-cert"))
+    ca_file, ca_path, certificate = (_setting(prefix + name) for name in ("ca-file", "ca-path", "client-cert"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
-        if not _is_on("CONSUL_HTTP_SSL_VERIFY", otherwise=True):
+        if not prefix and not _is_on("CONSUL_HTTP_SSL_VERIFY", otherwise=True):
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         elif ca_file:
             context.load_verify_locations(ca_file)
@@ -394,8 +412,8 @@ def _verification() -> ssl.SSLContext:
         else:
             context.load_default_certs()
         if certificate:
-            context.load_cert_chain(certificate, _setting("client-key") or None)
+            context.load_cert_chain(certificate, _setting(f"{prefix}client-key") or None)
     except (OSError, ssl.SSLError) as error:
         wrong = certificate or ca_file or ca_path
-        raise click.BadParameter(f"cannot load {wrong}: {_reason(error)}", param_hint="-ca-file") from error
+        raise click.BadParameter(f"cannot load {wrong}: {_reason(error)}", param_hint=f"-{prefix}ca-file") from error
     return context

@@ -1,0 +1,10 @@
+"""`mesh migrate`. A subcommand imports its implementation only when it runs."""
+
+import click
+
+from agent.cli.common.flags import GoGroup
+
+
+@click.group(cls=GoGroup)
+def migrate() -> None:
+    """Move to Mesh from Consul, AWS App Mesh or Linkerd."""

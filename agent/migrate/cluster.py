@@ -1,0 +1,79 @@
+"""A blocking client for the HTTP API of either side of a migration. Threads may share it."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+import httpx
+import msgspec
+
+from mesh.errors import MeshError, PermissionDenied, ProtocolError, Unreachable
+
+T = TypeVar("T")
+Params = Mapping[str, str | int]
+
+_ERROR_CHARS_MAX: Final = 1000
+
+
+class ApiError(MeshError):
+    """An error response. `body` is its text."""
+
+    def __init__(self, message: str, status: int, body: str) -> None:
+        super().__init__(message)
+        self.status = status
+        self.body = body
+
+
+class Cluster:
+    """A client for one agent. `name` is "Consul" or "Mesh".
+
+    Its methods raise Unreachable without a response, ApiError for an error response, and PermissionDenied for a
+    response that ACLs have filtered. A partial result is therefore never taken for a complete one.
+    """
+
+    def __init__(self, name: str, http: httpx.Client, defaults: Params | None = None) -> None:
+        self.name = name
+        self._http = http
+        self._defaults = defaults or {}
+
+    def __str__(self) -> str:
+        return f"{self.name} at {self._http.base_url}"
+
+    def call(
+        self, method: str, path: str, body: object = None, params: Params | None = None, *, accept: Sequence[int] = ()
+    ) -> httpx.Response:
+        """Send `body` as JSON, or unchanged if it is bytes. The statuses in `accept` are not errors."""
+        with self.stream(method, path, body, params, accept=accept) as response:
+            response.read()
+            return response
+
+    def get(self, path: str, as_type: type[T], params: Params | None = None) -> T:
+        """Send a GET request and return the decoded JSON."""
+        return self.decoded(self.call("GET", path, None, params), as_type)
+
+    def decoded(self, response: httpx.Response, as_type: type[T]) -> T:
+        """Return the JSON of a response. Raise ProtocolError if it is something else."""
+        try:
+            return msgspec.json.decode(response.content, type=as_type)
+        except (msgspec.DecodeError, ValueError) as error:
+            raise ProtocolError(f"{self} sent an unexpected response to {response.url.path}: {error}") from error
+
+    @contextmanager
+    def stream(
+        self, method: str, path: str, body: object = None, params: Params | None = None, *, accept: Sequence[int] = ()
+    ) -> Iterator[httpx.Response]:
+        """Send a request like `call`, and yield the response before its body is read."""
+        content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
+        try:
+            with self._http.stream(method, path, params={**self._defaults, **(params or {})}, content=content) as reply:
+                if not reply.is_success and reply.status_code not in accept:
+                    reply.read()
+                    text = reply.text.strip()[:_ERROR_CHARS_MAX]
+                    message = f"{self} responded to {method} {path} with {reply.status_code}: {text}"
+                    raise ApiError(message, reply.status_code, text)
+                if reply.headers.get("X-Consul-Results-Filtered-By-ACLs") == "true":
+                    raise PermissionDenied(f"the ACL token for {self} may read only a part of {path}")
+                yield reply
+        except httpx.HTTPError as error:
+            reason = "timed out" if isinstance(error, httpx.TimeoutException) else str(error) or type(error).__name__
+            raise Unreachable(f"cannot reach {self} ({method} {path}): {reason}") from error

@@ -1,0 +1,1 @@
+"""Migration from Consul: its snapshots and API objects, the import, and the mirror."""

@@ -1,0 +1,32 @@
+"""The objects that a migration copies from Consul, in one form for snapshots and the HTTP API."""
+
+from typing import Any, Final, Literal, get_args
+
+import msgspec
+
+Kind = Literal["policy", "role", "auth-method", "binding-rule", "token", "entry", "query", "node", "key"]
+KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+"""All kinds, in the order in which they are written: an object refers only to kinds before its own."""
+ACL_KINDS: Final = KINDS[:5]
+
+MIRROR_KEY_PREFIX: Final = "mesh-migrate/"  # the mirror's lock and status
+MIRROR_SOURCE_META: Final = "mesh-mirror-source"  # the node metadata that marks the mirror's catalog rows
+
+Body = dict[str, Any]
+
+
+class Item(msgspec.Struct, frozen=True, array_like=True):
+    """One object. `body` is the JSON with which Mesh's API writes it.
+
+    `name` is unique within the kind: an ID, a key, a node's name, or `kind/name` for a config entry. `index` is the
+    object's ModifyIndex at the source. If `problem` is set, the object cannot be imported for that reason.
+    """
+
+    kind: Kind
+    name: str
+    body: Body
+    index: int = 0
+    problem: str = ""
+
+    def __repr__(self) -> str:  # omits `body`, which may contain secrets
+        return f"Item({self.kind!r}, {self.name!r})"
