@@ -27,6 +27,7 @@ _PARAMETERS: Mapping[str, tuple[Schema, str]] = {
     "drain": (_FLAG, "With `enable=true`: wait up to 10 s for callers to move to other instances"),
     "brief": (_FLAG, "Report only the primary and whether replication is on, which needs no permission"),
     "dry-run": (_FLAG, "Report the changes without applying them"),
+    "overwrite": (_FLAG, "Replace stored objects that differ, instead of reporting a conflict"),
     "enable": (_TEXT, "`true` enables maintenance mode, `false` disables it"),
     "enforce": (_FLAG, "Simulate ending audit mode for the proposed services, or for all if none is proposed"),
     "expanded": (_FLAG, "Include the token's policies and roles"),

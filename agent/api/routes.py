@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agent.analysis.gateway_state import GatewayReader
 from agent.analysis.workloads import MemberTags
+from agent.api.acl.imports import AclImportApi
 from agent.api.acl.login import LoginApi
 from agent.api.acl.methods import AuthMethodsApi
 from agent.api.acl.mode import AclModeApi
@@ -308,6 +309,7 @@ class Api:
             *ReplicationApi(backend, datacenter, runtime, mode=mode, ask=backend.ask).routes(),
             *PoliciesApi(backend, datacenter, runtime, mode=mode).routes(),
             *AuthMethodsApi(backend, datacenter, runtime, mode=mode).routes(),
+            *AclImportApi(backend, datacenter, runtime, mode=mode, unix_time_s=self._cluster.time.unix_time_s).routes(),
             *LoginApi(backend, datacenter, runtime, mode=mode, login=backend.ask, logout=backend.ask).routes(),
             *AclModeApi(backend, datacenter).routes(),
         )

@@ -29,11 +29,13 @@ _WANTED = {
 class Given(msgspec.Struct):
     """The settings read so far from configuration files and flags.
 
-    They are stored by dotted key, such as `ports.http`, each with the file or flag that last set it.
+    They are stored by dotted key, such as `ports.http`, each with the file or flag that last set it. If
+    `problems` is a list, the errors in files' keys are appended to it instead of being raised.
     """
 
     values: dict[str, object] = {}
     origins: dict[str, Origin | str] = {}
+    problems: list[str] | None = None
 
     def error(self, key: str, problem: str) -> ConfigError:
         """Return a ConfigError for the key, prefixed with the place where it was set."""
@@ -74,21 +76,26 @@ class Given(msgspec.Struct):
 
     def _flatten(self, tree: Mapping[str, object], prefix: str, document: Document, above: Keys) -> None:
         for name, value in tree.items():
-            key = prefix + name.lower()
-            origin = Origin(document, (*above, name))
-            if value is None:
-                continue
-            if key in _SECTIONS:
-                # HCL repeats a block where other formats have one object.
-                sections = value if isinstance(value, list) and value else [value]
-                for section in sections:
-                    if not isinstance(section, dict):
-                        raise ConfigError(f"{origin}: must be an object, not {kind_of(value)}")
-                    self._flatten(section, f"{key}.", document, origin.keys)
-            elif key in KEYS:
-                self._merge(key, value, origin)
-            else:
-                raise ConfigError(f"{origin}: {refusal(key) or f'unknown key{_suggestion(key, prefix)}'}")
+            try:
+                if value is not None:
+                    self._read_key(prefix + name.lower(), prefix, value, Origin(document, (*above, name)))
+            except ConfigError as error:
+                if self.problems is None:
+                    raise
+                self.problems.append(str(error))
+
+    def _read_key(self, key: str, prefix: str, value: object, origin: Origin) -> None:
+        if key in _SECTIONS:
+            # HCL repeats a block where other formats have one object.
+            sections = value if isinstance(value, list) and value else [value]
+            for section in sections:
+                if not isinstance(section, dict):
+                    raise ConfigError(f"{origin}: must be an object, not {kind_of(value)}")
+                self._flatten(section, f"{key}.", origin.document, origin.keys)
+        elif key in KEYS:
+            self._merge(key, value, origin)
+        else:
+            raise ConfigError(f"{origin}: {refusal(key) or f'unknown key{_suggestion(key, prefix)}'}")
 
 
 def is_list_flag(name: str) -> bool:

@@ -75,13 +75,24 @@ def load(
     given = Given()
     lists = {name: value for name, value in flags.items() if is_list_flag(name)}
     given.read_flags(lists)
-    for path in paths:
-        for file in _files_of(path, format_name) if path.is_dir() else (path,):
-            given.read_document(read_file(file, format_name))
+    _read_files(given, paths, format_name)
     given.read_flags({name: value for name, value in flags.items() if name not in lists})
     for fragment in fragments:
         given.read_document(read_text(fragment.encode(), "flag -hcl", "hcl"))
     return msgspec.structs.replace(_build(given, find_address, find_interfaces), sources=tuple(paths))
+
+
+def key_problems(paths: Sequence[Path]) -> list[str]:
+    """Return a message for every unsupported or invalid key in the files. Raise ConfigError for an unreadable file."""
+    problems: list[str] = []
+    _read_files(Given(problems=problems), paths, "")
+    return problems
+
+
+def _read_files(given: Given, paths: Sequence[Path], format_name: str) -> None:
+    for path in paths:
+        for file in _files_of(path, format_name) if path.is_dir() else (path,):
+            given.read_document(read_file(file, format_name))
 
 
 def _files_of(directory: Path, format_name: str) -> list[Path]:

@@ -21,7 +21,7 @@ TOKEN_FIELDS = (
 )  # fmt: skip
 
 LIFE_S_MIN = 60.0
-_RESERVED = "00000000-0000-0000-0000-0000000000"
+RESERVED_ID = "00000000-0000-0000-0000-0000000000"
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
 _APART_S = 0.001  # rounding error of a timestamp that a client sends back
 
@@ -45,7 +45,7 @@ def read_new_token(fields: Fields, links: Links, *, accessor: str, secret: str, 
     for name, text in given.items():
         if text and UUID.fullmatch(text) is None:
             raise Refused(f"Invalid Token: {name} is not a valid UUID")
-        if text.startswith(_RESERVED):
+        if text.startswith(RESERVED_ID):
             raise Refused(f"Invalid Token: {name} is in the range reserved for built-in tokens")
     expires_at_s = _end(fields, now_s)
     if expires_at_s and expires_at_s < now_s:

@@ -55,8 +55,8 @@ _KIND_OF: Mapping[str, str] = {
         "ttl": "ExpirationTTL MaxTokenTTL TTL",
         "lock_delay": "LockDelay",
         "texts": "Args Datacenters NodeChecks ScriptArgs ServerExternalAddresses Tags",
-        "list": """Checks NodeIdentities Permissions Policies Ports Roles ServiceChecks ServiceIdentities
-            TemplatedPolicies""",
+        "list": """AuthMethods BindingRules Checks NodeIdentities Permissions Policies Ports Roles ServiceChecks
+            ServiceIdentities TemplatedPolicies Tokens""",
         "object": """Check Config Connect Coord DNS Header JWT Locality OverrideMeshGateway Proxy Service State
             TaggedAddresses Template Weights""",
         "text_map": "BindVars Meta NodeMeta",

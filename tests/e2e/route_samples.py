@@ -150,6 +150,12 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/operator/replication"): {"Enabled": False},
     ("PUT", "/v1/operator/tls"): {"Required": True},
     ("PUT", "/v1/operator/join-tokens"): {"Role": "client"},
+    ("PUT", "/v1/import/query"): {
+        "ID": "0000000a-0000-4000-8000-000000000000",
+        "Name": "z",
+        "Service": {"Service": NAME},
+    },
+    ("PUT", "/v1/import/acl"): {"Policies": [{"ID": "0000000a-0000-4000-8000-000000000000", "Name": "z"}]},
     ("PUT", "/v1/acl/mode"): {"Mode": "deny"},
     ("PUT", "/v1/acl/policy"): {"Name": "y"},
     ("PUT", "/v1/acl/role"): {"Name": "y"},

@@ -44,6 +44,7 @@ from mesh.model.query import (
 )
 from mesh.names import fold
 from mesh.prepared_queries import Asker, execute
+from mesh.state.prepared_queries import is_query_id
 
 _FIELDS = ("ID", "Name", "Session", "Token", "Template", "Service", "DNS", "CreateIndex", "ModifyIndex")
 _SERVICE = (
@@ -102,6 +103,14 @@ class PreparedQueriesApi(StateFamily):
                 answer=rows,
                 others=(NOT_FOUND,),
             ),
+            Route(
+                "PUT",
+                "/v1/import/query",
+                self._import,
+                body=_FIELDS,
+                summary="Create a prepared query with the ID that it has in another cluster",
+                answer=answers.Created,
+            ),
             Route("PUT", "/v1/query/:query", self._update, body=_FIELDS, summary="Replace a prepared query"),
             Route("DELETE", "/v1/query/:query", self._delete, summary="Delete a prepared query"),
             Route(
@@ -129,10 +138,18 @@ class PreparedQueriesApi(StateFamily):
         return result.response([prepared_query_shape(row) for row in rows])
 
     async def _create(self, request: ApiRequest) -> ApiResponse:
-        query = _definition(request.json())
+        query = query_definition(request.json())
         if query.query_id:
             raise Refused("ID must be empty when creating a new prepared query")
         query = replace(query, query_id=self._runtime.new_uuid())
+        await self._apply(request, PreparedQuerySet(query))
+        return json_response({"ID": query.query_id})
+
+    async def _import(self, request: ApiRequest) -> ApiResponse:
+        query = query_definition(request.json())
+        if not is_query_id(query.query_id):
+            raise Refused("Invalid prepared query: ID must be a UUID")
+        query = replace(query, query_id=fold(query.query_id))
         await self._apply(request, PreparedQuerySet(query))
         return json_response({"ID": query.query_id})
 
@@ -143,7 +160,7 @@ class PreparedQueriesApi(StateFamily):
         return result.response([prepared_query_shape(row)])
 
     async def _update(self, request: ApiRequest) -> ApiResponse:
-        query = replace(_definition(request.json() if request.body else None), query_id=_id(request, _LOOKUP))
+        query = replace(query_definition(request.json() if request.body else None), query_id=_id(request, _LOOKUP))
         await self._apply(request, PreparedQuerySet(query, must_exist=True))
         return empty_response()
 
@@ -240,7 +257,7 @@ def _require_valid_peer(target: Fields) -> None:
         raise InvalidRequest(f"Service.Failover.Targets: Peer must be a DNS label in lower case, not {peer[:80]!r}")
 
 
-def _definition(body: object) -> PreparedQuery:
+def query_definition(body: object) -> PreparedQuery:
     """Parse a prepared query from a request body. Raises MalformedJson, InvalidRequest, Refused."""
     fields = Fields(body, _FIELDS)
     service = Fields(fields.raw("Service"), _SERVICE, where="Service")

@@ -153,6 +153,8 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("GET", "/v1/session/locks"): _rows("key"),
     ("GET", "/v1/query"): _rows("query"),
     ("POST", "/v1/query"): _servers("query", "write"),
+    # An ID takes precedence over every name, so choosing one needs the permission on all of them.
+    ("PUT", "/v1/import/query"): _here("query", "write", ALL),
     ("GET", "/v1/query/:query"): _servers("query", "read"),
     ("PUT", "/v1/query/:query"): _servers("query", "write"),
     ("DELETE", "/v1/query/:query"): _servers("query", "write"),
@@ -260,6 +262,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("POST", "/v1/internal/acl/authorize"): Permission(where="handler"),  # reports only the caller's permissions
     ("GET", "/v1/acl/mode"): ANYBODY,
     ("PUT", "/v1/acl/mode"): _here("acl", "write"),
+    ("PUT", "/v1/import/acl"): _here("acl", "write"),
     **{
         (method, f"/v1/acl/{path}"): _servers("acl", "read") if method == "GET" else _here("acl", "write")
         for kind in ("policy", "role", "binding-rule", "auth-method", "token")

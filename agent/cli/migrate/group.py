@@ -3,8 +3,12 @@
 import click
 
 from agent.cli.common.flags import GoGroup
+from agent.cli.migrate.consul import consul
 
 
 @click.group(cls=GoGroup)
 def migrate() -> None:
     """Move to Mesh from Consul, AWS App Mesh or Linkerd."""
+
+
+migrate.add_command(consul)

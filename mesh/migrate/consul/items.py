@@ -1,6 +1,6 @@
 """The objects that a migration copies from Consul, in one form for snapshots and the HTTP API."""
 
-from typing import Any, Final, Literal, get_args
+from typing import Any, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -19,7 +19,8 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     """One object. `body` is the JSON with which Mesh's API writes it.
 
     `name` is unique within the kind: an ID, a key, a node's name, or `kind/name` for a config entry. `index` is the
-    object's ModifyIndex at the source. If `problem` is set, the object cannot be imported for that reason.
+    object's ModifyIndex at the source. `problem` is the reason why the object cannot be imported, and `skip` the
+    reason why it should not be; with either, `body` is empty. `note` names a part that the import drops.
     """
 
     kind: Kind
@@ -27,6 +28,19 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     body: Body
     index: int = 0
     problem: str = ""
+    skip: str = ""
+    note: str = ""
 
     def __repr__(self) -> str:  # omits `body`, which may contain secrets
         return f"Item({self.kind!r}, {self.name!r})"
+
+
+Outcome = Literal["created", "updated", "unchanged", "conflict", "skipped", "rejected", "deleted"]
+
+
+class Result(NamedTuple):
+    """The result of writing or deleting one item. In a conflict, Mesh keeps a different object of the same name."""
+
+    name: str
+    outcome: Outcome
+    reason: str = ""

@@ -1,0 +1,203 @@
+"""The import from Consul: read everything, check the target, write, and compare both sides."""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.migrate.archive import open_snapshot
+from agent.migrate.cluster import Cluster
+from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable
+from agent.migrate.spool import Spool, open_spool
+from agent.migrate.target import write_items
+from mesh.errors import MeshError, Refused
+from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result
+from mesh.migrate.consul.objects import dependencies
+from mesh.migrate.consul.report import LABELS, Tally
+from mesh.migrate.consul.snapshot import SnapshotReader
+from mesh.model.config_entry import SERVICE_INTENTIONS
+
+Progress = Callable[[str, int, int], None]
+"""A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
+
+
+class Options(NamedTuple):
+    """The settings of an import. `datacenter` is the target's, if it is not the agent's own."""
+
+    kinds: Collection[Kind]
+    overwrite: bool = False
+    dry_run: bool = False
+    default_namespace_only: bool = False
+    datacenter: str = ""
+
+
+@dataclass
+class Report:
+    """The results so far. `left_out` counts a snapshot's other records, by their name and the reason."""
+
+    written: Tally = field(default_factory=Tally)
+    compared: Tally | None = None
+    left_out: Counter[tuple[str, str]] = field(default_factory=Counter)
+    warnings: list[str] = field(default_factory=list)
+    has_begun_writing: bool = False
+
+
+class _Origin(NamedTuple):
+    """Facts about the source cluster. `denies` is None if its default policy is unknown."""
+
+    datacenter: str
+    denies: bool | None
+    tenants: list[str]
+
+
+class Import:
+    """One run. After a failure, `report` still has what was done. `on_result` is called for each written object."""
+
+    def __init__(
+        self,
+        source: Path | Cluster,
+        mesh: Cluster,
+        options: Options,
+        progress: Progress,
+        on_result: Callable[[Kind, Result], None],
+    ) -> None:
+        self.report = Report()
+        self._source = source
+        self._mesh = mesh
+        self._options = options
+        self._progress = progress
+        self._on_result = on_result
+
+    def run(self) -> None:
+        """Import everything. Raise MeshError or OSError if the run cannot be completed."""
+        options = self._options
+        self._require_mesh()
+        with open_spool(options.kinds) as spool:
+            origin = self._read(spool)
+            self._check(spool, origin)
+            self.report.has_begun_writing = not options.dry_run
+            self._pass(spool, self.report.written, is_comparison=False)
+            if options.dry_run:
+                return
+            if isinstance(self._source, Path):
+                self._compare(spool)
+                return
+        with open_spool(options.kinds) as spool:
+            self._read(spool)  # a running Consul may have changed meanwhile
+            self._compare(spool)
+
+    def _require_mesh(self) -> None:
+        if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
+            raise Refused(
+                f"the target, {self._mesh}, runs Consul or an old version of Mesh. -http-addr, MESH_HTTP_ADDR and "
+                "CONSUL_HTTP_ADDR name the Mesh agent; name Consul's with -consul-http-addr"
+            )
+        require_readable(self._mesh)
+
+    def _read(self, spool: Spool) -> _Origin:
+        def take(items: Iterator[Item]) -> None:
+            for item in items:
+                spool.add(item)
+                self._progress("Reading", spool.counts.total(), 0)
+
+        if isinstance(self._source, Path):
+            reader = SnapshotReader()
+            with open_snapshot(self._source) as records:
+                take(reader.items(records))
+            self.report.left_out = reader.left_out
+            return _Origin(reader.datacenter, None, [])
+        consul = self._source
+        require_readable(consul)
+        for kind in spool.kinds:
+            take(read_items(consul, kind))
+        agent = consul.get("/v1/agent/self", Body)
+        debug = agent.get("DebugConfig") or {}
+        default = (debug.get("ACLResolverSettings") or debug).get("ACLDefaultPolicy")
+        denies = bool(debug.get("ACLsEnabled")) and default == "deny"
+        return _Origin(str((agent.get("Config") or {}).get("Datacenter", "")), denies, other_tenants(consul))
+
+    def _check(self, spool: Spool, origin: _Origin) -> None:
+        """Raise Refused if the import would be incomplete for a reason that is known now. Record the warnings."""
+        warnings, has_acls = self.report.warnings, any(spool.counts[kind] for kind in ACL_KINDS)
+        if tenant := spool.enterprise_example or ", ".join(origin.tenants[:3]):
+            text = f"Consul Enterprise's namespaces and admin partitions are not supported (found {tenant})"
+            if not self._options.dry_run and not self._options.default_namespace_only:
+                raise Refused(f"{text}. Pass -default-namespace-only to import the rest")
+            warnings.append(f"{text}; only the default ones are imported, with -default-namespace-only")
+        if has_acls:
+            status = self._mesh.call("PUT", "/v1/import/acl", {}, accept=(ACLS_DISABLED, 404)).status_code
+            if status == ACLS_DISABLED:
+                raise Refused("ACLs are off in Mesh. Turn them on (`mesh secure`), or pass -skip=acl")
+            if status == 404:
+                raise Refused(f"{self._mesh} is too old to import ACLs; upgrade that agent")
+        agent, mode = self._mesh.get("/v1/agent/self", Body), self._mesh.get("/v1/acl/mode", Body)
+        datacenter = self._options.datacenter or agent["Config"]["Datacenter"]
+        if origin.datacenter not in ("", datacenter):
+            warnings.append(
+                f"Consul's datacenter is {origin.datacenter} and Mesh's is {datacenter}. Policies, identities and "
+                "config entries that name a datacenter are imported unchanged"
+            )
+        if origin.denies or (origin.denies is None and has_acls):
+            consul = "Consul denies it" if origin.denies else "a snapshot does not contain Consul's default policy"
+            if (mode["Mode"], mode["DefaultPolicy"]) != ("deny", "deny"):
+                warnings.append(f"Mesh allows a request that no ACL rule covers, and {consul}; see `mesh acl mode`")
+            if agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
+                warnings.append(
+                    f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy"
+                )
+
+    def _compare(self, spool: Spool) -> None:
+        tally = Tally()
+        self._pass(spool, tally, is_comparison=True)
+        self.report.compared = tally
+
+    def _pass(self, spool: Spool, tally: Tally, *, is_comparison: bool) -> None:
+        """Write all items, or only compare them with Mesh's."""
+        dry_run = is_comparison or self._options.dry_run
+        failed: set[tuple[Kind, str]] = set()
+        activity = "Comparing" if dry_run else "Importing"
+
+        def record(kind: Kind, result: Result) -> None:
+            if result.outcome == "rejected" and kind in ("policy", "role", "auth-method"):
+                failed.add((kind, result.name))
+            is_lost = result.outcome in ("rejected", "conflict") and not is_comparison
+            if is_lost and kind == "entry" and result.name.startswith(f"{SERVICE_INTENTIONS}/"):
+                text = "some intentions are not imported, so Mesh may allow calls that Consul denies"
+                self.report.warnings += [] if text in self.report.warnings else [text]
+            result = result._replace(name=_shown(spool, kind, result.name))
+            tally.add(kind, result, explains=is_comparison)
+            if not is_comparison:
+                self._on_result(kind, result)
+            self._progress(f"{activity} {LABELS[kind]}", tally.counts[kind].total(), spool.counts[kind])
+
+        def importable(kind: Kind) -> Iterator[Item]:
+            for item in spool.items(kind):
+                # Without one of its policies a token could have more permissions, because that policy may deny.
+                missing = next((one for one in dependencies(item) if one in failed), None)
+                if item.skip:
+                    record(kind, Result(item.name, "skipped", item.skip))
+                elif missing is not None:
+                    reason = f"it needs the rejected {missing[0]} {_shown(spool, *missing)}"
+                    record(kind, Result(item.name, "rejected", reason))
+                else:
+                    yield item
+
+        for kind in spool.kinds:
+            overwrite = self._options.overwrite and not is_comparison
+            for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
+                record(kind, result)
+
+
+def _shown(spool: Spool, kind: Kind, name: str) -> str:
+    known = spool.names.get((kind, name))
+    if kind == "query":  # its ID is a credential, with which anyone can use the query's token
+        name = f"{name[:8]}..."
+    return f"{known} ({name})" if known else name
+
+
+def failure_text(error: MeshError | OSError) -> str:
+    """Return the message for an error of `Import.run`."""
+    if isinstance(error, OSError):
+        return f"cannot use a temporary file: {error.strerror or error}; set TMPDIR to a directory with free space"
+    return str(error).removesuffix(".")

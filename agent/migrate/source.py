@@ -1,0 +1,190 @@
+"""Reading of items from the HTTP API of Consul or Mesh. A read either yields everything or raises a MeshError."""
+
+import io
+import re
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import Final
+from urllib.parse import quote
+
+from agent.migrate.cluster import ApiError, Cluster, Params
+from mesh.acl.secrets import HIDDEN
+from mesh.errors import PermissionDenied, ProtocolError
+from mesh.migrate.consul import objects
+from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind
+from mesh.migrate.consul.json_array import array_objects
+from mesh.migrate.consul.snapshot import MALFORMED
+from mesh.model.acl import BUILTIN_POLICIES, GLOBAL_MANAGEMENT
+from mesh.model.config_entry import SERVICE_INTENTIONS
+from mesh.state.validation import CONFIG_KINDS
+
+IsWanted = Callable[[str, int], bool]
+
+ACLS_DISABLED: Final = 401
+_BLOCK_CHARS: Final = 1 << 18
+_DENY: Final = re.compile(r'[=:]\s*"deny"', re.IGNORECASE)
+_LISTS: Final[Mapping[Kind, str]] = {
+    "policy": "policies",
+    "role": "roles",
+    "auth-method": "auth-methods",
+    "binding-rule": "binding-rules",
+    "token": "tokens",
+}
+
+
+def require_readable(cluster: Cluster) -> None:
+    """Raise PermissionDenied unless the client's token may read everything, including secrets.
+
+    Consul before 1.11 filters results without saying so, so only the token's policies can show this.
+    """
+    response = cluster.call("GET", "/v1/acl/token/self", accept=(ACLS_DISABLED, 403))
+    if response.status_code == ACLS_DISABLED:
+        return
+    flag = "-consul-token" if cluster.name == "Consul" else "-token"
+    needed = f"pass a token with the policy global-management in {flag} or {flag}-file"
+    if not response.is_success:
+        raise PermissionDenied(f"the ACL token for {cluster} is missing or unknown; {needed}")
+    token = cluster.decoded(response, Body)
+    try:
+        roles = [cluster.get(f"/v1/acl/role/{link['ID']}", Body) for link in token.get("Roles") or ()]
+    except ApiError as error:
+        if error.status != 403:
+            raise
+        roles = []
+    policies = {link["ID"] for holder in (token, *roles) for link in holder.get("Policies") or ()}
+    if GLOBAL_MANAGEMENT not in policies:
+        raise PermissionDenied(f"the ACL token for {cluster} may not read all data and secrets; {needed}")
+    for policy_id in sorted(policies.difference(BUILTIN_POLICIES)):
+        policy = cluster.get(f"/v1/acl/policy/{policy_id}", Body)
+        if _DENY.search(policy["Rules"]):
+            raise PermissionDenied(f"the policy {policy['Name']} hides data from the ACL token for {cluster}; {needed}")
+
+
+def read_items(cluster: Cluster, kind: Kind, is_wanted: IsWanted = lambda _name, _index: True) -> Iterator[Item]:
+    """Yield the objects of one kind.
+
+    `is_wanted` is called with the name and ModifyIndex of every listed object. If it returns False, the object is left
+    out, which may save a request.
+    """
+    try:
+        if kind in ACL_KINDS:
+            yield from _acl_items(cluster, kind, is_wanted)
+        else:
+            yield from (item for item in _READERS[kind](cluster) if is_wanted(item.name, item.index))
+    except MALFORMED as error:
+        raise ProtocolError(f"{cluster} sent a malformed {kind} ({type(error).__name__})") from error
+
+
+def read_entries(cluster: Cluster, kind: str) -> Iterator[Item]:
+    """Yield the config entries of one kind, or none if the cluster's version or edition lacks that kind."""
+    try:
+        yield from (objects.entry_item(kind, fields) for fields in _listed(cluster, f"/v1/config/{kind}"))
+    except ApiError as error:
+        if "invalid config entry kind" not in error.body and "enterprise" not in error.body.lower():
+            raise
+        if kind == SERVICE_INTENTIONS:
+            response = cluster.call("GET", "/v1/connect/intentions")
+            # The list's index, because deleting an intention changes no ModifyIndex.
+            index = int(response.headers.get("X-Consul-Index", "0"))
+            yield from objects.intention_items(cluster.decoded(response, list[Body]), index)
+
+
+def read_node(cluster: Cluster, name: str) -> Item | None:
+    """Return a node with its services and checks, or None if it does not exist."""
+    path = quote(name, safe="")
+    response = cluster.call("GET", f"/v1/catalog/node/{path}")
+    if response.content.strip() == b"null":
+        return None
+    found = cluster.decoded(response, Body)
+    checks = _listed(cluster, f"/v1/health/node/{path}")
+    return objects.node_item(found["Node"], (found["Services"] or {}).values(), checks)
+
+
+def other_tenants(consul: Cluster) -> list[str]:
+    """Return the names of Consul Enterprise's namespaces and admin partitions, except for the default ones."""
+    names = []
+    for what in ("namespace", "partition"):
+        response = consul.call("GET", f"/v1/{what}s", accept=(400, 404))
+        found = consul.decoded(response, list[Body]) if response.is_success else []
+        names += [f"{what} {one.get('Name')}" for one in found if one.get("Name") != "default"]
+    return names
+
+
+def _listed(cluster: Cluster, path: str, params: Params | None = None, *, empty: int = 0) -> Iterator[Body]:
+    """Yield the objects of a list of any length. The status `empty` stands for an empty list."""
+    with tempfile.TemporaryFile() as file:
+        with cluster.stream("GET", path, None, params, accept=(empty,)) as response:
+            if response.status_code == empty:
+                # Only the KV endpoint sends an index with its 404. Any other server must not look like an empty store.
+                if empty == 404 and "X-Consul-Index" not in response.headers:
+                    raise ProtocolError(f"{cluster} has no endpoint {path}; check the address")
+                return
+            file.writelines(response.iter_bytes())
+        file.seek(0)
+        with io.TextIOWrapper(file, encoding="utf-8", newline="") as text:
+            try:
+                yield from array_objects(iter(partial(text.read, _BLOCK_CHARS), ""))
+            except ProtocolError as error:
+                raise ProtocolError(f"cannot read {path} from {cluster}: {error}") from error
+
+
+def _acl_items(cluster: Cluster, kind: Kind, is_wanted: IsWanted) -> Iterator[Item]:
+    for fields in _listed(cluster, f"/v1/acl/{_LISTS[kind]}", empty=ACLS_DISABLED):
+        name = objects.name_of(kind, fields)
+        if (kind == "policy" and name in BUILTIN_POLICIES) or not is_wanted(name, fields["ModifyIndex"]):
+            continue
+        lacks_secret = kind == "token" and fields["AccessorID"] and not fields.get("SecretID")
+        is_partial = lacks_secret or kind in ("policy", "auth-method")
+        whole = _acl_object(cluster, kind, name) if is_partial else fields
+        if whole is not None:
+            _require_visible(cluster, whole.get("SecretID"), *(whole.get("Config") or {}).values())
+            yield objects.acl_item(kind, whole)
+
+
+def _acl_object(cluster: Cluster, kind: Kind, name: str) -> Body | None:
+    """Read one ACL object. Return None if it was deleted after it was listed."""
+    try:
+        return cluster.get(f"/v1/acl/{kind}/{quote(name, safe='')}", Body)
+    except ApiError as error:
+        if error.status != 404 and "ACL not found" not in error.body:
+            raise
+    require_readable(cluster)  # the response is the same if the client's own token was deleted
+    return None
+
+
+def _require_visible(cluster: Cluster, *values: object) -> None:
+    if HIDDEN in values:
+        raise PermissionDenied(f"the ACL token for {cluster} may not read secrets; it needs acl:write")
+
+
+def _keys(cluster: Cluster) -> Iterator[Item]:
+    return map(objects.key_item, _listed(cluster, "/v1/kv/", {"recurse": ""}, empty=404))
+
+
+def _entries(cluster: Cluster) -> Iterator[Item]:
+    for kind in sorted(CONFIG_KINDS - {objects.DERIVED_ENTRY}):
+        yield from read_entries(cluster, kind)
+
+
+def _queries(cluster: Cluster) -> Iterator[Item]:
+    for fields in _listed(cluster, "/v1/query"):
+        _require_visible(cluster, fields.get("Token"))
+        yield objects.query_item(fields)
+
+
+def _nodes(cluster: Cluster) -> Iterator[Item]:
+    checks = _listed(cluster, "/v1/health/state/any", {"filter": f'CheckID == "{objects.AGENT_CHECK}"'})
+    agents = {check["Node"] for check in checks if check["CheckID"] == objects.AGENT_CHECK}
+    for node in _listed(cluster, "/v1/catalog/nodes"):
+        item = objects.node_item(node, (), [{"CheckID": objects.AGENT_CHECK}] if node["Node"] in agents else ())
+        if found := item if item.skip else read_node(cluster, node["Node"]):
+            yield found
+
+
+_READERS: Final[Mapping[Kind, Callable[[Cluster], Iterator[Item]]]] = {
+    "key": _keys,
+    "entry": _entries,
+    "query": _queries,
+    "node": _nodes,
+}
