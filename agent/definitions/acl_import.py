@@ -137,6 +137,8 @@ def _token(fields: Fields, known: Known) -> AclToken:
         created_at_s=unix_time(created) if created else 0.0,
         expires_at_s=unix_time(expires) if expires else 0.0,
     )
+    if expires and not token.expires_at_s and not expires.startswith("0001-"):  # Go's zero time means never
+        raise Refused("ExpirationTime is before 1970")
     policies = [*_linked(fields, "Policies", known.policies, AclPolicy, known)]
     roles = [*_linked(fields, "Roles", known.roles, AclRole, known)]
     return read_changed_token(fields, Links(policies, roles), token, now_s=0.0)

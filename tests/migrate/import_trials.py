@@ -73,7 +73,7 @@ def test_a_dry_run_reports_the_same_for_both_sources_and_writes_nothing(world):
     assert world.report("-dry-run", "-snapshot", world.snapshot)["Counts"] == COUNTS
     assert world.report("-dry-run", *world.api())["Counts"] == COUNTS
     after = [world.mesh.read(path) for path in ("/v1/acl/tokens", "/v1/acl/policies", "/v1/config", "/v1/query")]
-    assert (after, world.mesh.read("/v1/kv/?keys"), world.mesh.read("/v1/catalog/node/rds")) == (before, None, None)
+    assert (after, world.mesh.read("/v1/kv/?keys"), world.mesh.read("/v1/catalog/node/rds")) == (before, [], None)
 
 
 def test_bad_sources_and_tokens_are_named_and_import_nothing(world, tmp_path):
@@ -105,7 +105,7 @@ def test_bad_sources_and_tokens_are_named_and_import_nothing(world, tmp_path):
             result = world.run(*arguments)
             assert (result.exit_code, cause in result.stderr, result.stdout) == (1, True, ""), result.stderr
             assert result.stderr.endswith("Nothing was imported.\n")
-    assert world.mesh.read("/v1/kv/?keys") is None
+    assert world.mesh.read("/v1/kv/?keys") == []
     for token in tokens:
         world.consul.write(f"/v1/acl/token/{token['AccessorID']}", None, "DELETE")
     for policy in (blind["ID"], tokens[0]["Policies"][0]["ID"]):
@@ -238,3 +238,30 @@ def test_a_stopped_import_says_so_and_resumes(world, monkeypatch):
         result = world.run(*source, "-verbose")
     assert (result.exit_code, "The import is incomplete" in result.stderr) == (1, True)
     assert world.report(*source)["Counts"] == {"key": {"unchanged": 128, "created": 72}}
+
+
+def test_the_acl_endpoint_validates_each_object(world):
+    def outcomes(**batch):
+        return [(one["Outcome"], one["Reason"]) for one in world.mesh.write("/v1/import/acl?overwrite", batch)]
+
+    token = {"AccessorID": uuid_of(20), "SecretID": uuid_of(21)}
+    assert outcomes(Tokens=[token]) == [("created", "")]
+    for changes, reason in (
+        ({"SecretID": uuid_of(22)}, "has another SecretID"),
+        ({"SecretID": "<hidden>"}, "acl:write"),
+        ({"SecretID": "anonymous"}, "not be reserved"),
+        ({"AccessorID": "00000000-0000-0000-0000-000000000002"}, "reserved"),
+        ({"Policies": [{"ID": uuid_of(404)}]}, "No such ACL policy"),
+        ({"Roles": [{"Name": "reader"}]}, "needs an ID"),
+        ({"AuthMethod": "absent"}, "cannot find auth method"),
+        ({"ExpirationTTL": "1h"}, "takes ExpirationTime"),
+        ({"ExpirationTime": "1969-01-01T00:00:00Z"}, "before 1970"),
+        ({"Future": True}, "unknown field"),
+    ):
+        ((outcome, found),) = outcomes(Tokens=[{**token, **changes}])
+        assert (outcome, reason in found) == ("rejected", True), found
+    assert sorted(outcome for outcome, _ in outcomes(Tokens=[token, token, 7])) == ["rejected", "rejected", "unchanged"]
+    assert outcomes(Policies=[{"ID": "00000000-0000-0000-0000-000000000001", "Name": "mine"}])[0][0] == "rejected"
+    for batch in ({"Tokens": [token] * 257}, {"Tokens": [token], "Roles": [{}]}):
+        assert world.mesh.request("PUT", "/v1/import/acl", json.dumps(batch).encode())[0] == 400
+    assert world.mesh.request("PUT", "/v1/import/query", b'{"ID": "db", "Service": {"Service": "db"}}')[0] == 500
