@@ -33,6 +33,7 @@ from mesh.model.pattern_budget import PatternBudget, charge_patterns_in, limited
 from mesh.resources.annotations import read_annotations
 from mesh.resources.document import MESH_CONFIG, Document, entry_of
 from mesh.resources.expansion import added_destinations
+from mesh.resources.foreign import converter_advice
 from mesh.resources.gateway_api.gateway_schemas import CLUSTER_SCOPED, NAMESPACE
 from mesh.resources.gateway_api.parents import stored_spec, with_defaults
 from mesh.resources.istio.admission import admitted
@@ -200,7 +201,7 @@ class _Reader:
                 self._read_large_list(piece)
             else:
                 cause = error if isinstance(error, TooManyValues) else template_in_unparsed(piece.source) or error
-                self._refuse(piece, cause.line, cause.column, "", cause.problem)
+                self._refuse(piece, cause.line, cause.column, "", converter_advice(None, piece.source) or cause.problem)
             return
         if value not in (None, {}):
             self._document(msgspec.structs.replace(piece, value=value))
@@ -244,6 +245,9 @@ class _Reader:
             self.skipped.append(Fault(piece.file, piece.line + line, column, subject, f"skipped: {reason}"))
         elif value.get("kind") == "List" or (str(value.get("kind")).endswith("List") and "items" in value):
             self._list(piece, value.get("items") or [])
+        elif advice := converter_advice(value, piece.source):
+            line, column = _place(piece.source, ("kind",))
+            self._refuse(piece, line, column, _member(value, "kind"), advice)
         elif template := template_in_parsed(piece.source, controls_access=controls_access(value, piece.source, "")):
             self._refuse(piece, template.line, template.column, "", template.problem)
         else:

@@ -40,8 +40,10 @@ def convert_files(texts: Mapping[str, bytes], converter: Converter) -> Output:
     if size > TEXT_BYTES_MAX:
         raise ConfigError(f"the input has {size} bytes, more than the limit of {TEXT_BYTES_MAX}: convert it in parts")
     losses: list[Loss] = []
-    conversion = converter([one for file, data in texts.items() for one in _documents(file, data, losses)])
-    may_widen_access = bool(losses)  # an unreadable document may be a policy
+    documents = [one for file, data in texts.items() for one in _documents(file, data, losses)]
+    if losses:  # an unreadable document may be a policy
+        return Output((), tuple(losses))
+    conversion, may_widen_access = converter(documents), False
     losses += conversion.losses
     written = {str(number): _written(manifest) for number, manifest in enumerate(conversion.manifests)}
     for fault in read_resources({number: text.encode() for number, text in written.items()}).faults:

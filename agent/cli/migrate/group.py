@@ -3,6 +3,7 @@
 import click
 
 from agent.cli.common.flags import GoGroup
+from agent.cli.migrate.appmesh import appmesh
 from agent.cli.migrate.consul import consul
 
 
@@ -12,3 +13,4 @@ def migrate() -> None:
 
 
 migrate.add_command(consul)
+migrate.add_command(appmesh)

@@ -1,0 +1,1 @@
+"""Conversion of AWS App Mesh resources. Start at `convert`."""

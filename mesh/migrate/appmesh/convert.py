@@ -1,0 +1,212 @@
+"""Conversion of one App Mesh mesh to Istio resources and config entries."""
+
+from collections.abc import Sequence
+
+from mesh.migrate.appmesh.access import NETWORKING, Callers, aws_entry, peer_authentication, sidecar
+from mesh.migrate.appmesh.destinations import add_destination, service_defaults
+from mesh.migrate.appmesh.gateways import Gateway, parent_of, read_gateway
+from mesh.migrate.appmesh.inventory import Inventory, Options, Reference, Resource
+from mesh.migrate.appmesh.names import Service, manifest_name
+from mesh.migrate.appmesh.nodes import IP_PREFERENCE, Node, read_node
+from mesh.migrate.appmesh.routes import Route, RouteReader, Routing
+from mesh.migrate.conversion import Conversion, Field, Json, Report, Unconvertible, resource
+
+
+def convert(documents: Sequence[Field], options: Options) -> Conversion:
+    """Convert the App Mesh resources among the documents.
+
+    The result has no manifests if a resource is unreadable or a virtual node has an error, because the rest would leave
+    that node without its restrictions.
+    """
+    report = Report()
+    inventory = Inventory(documents, options, report)
+    nodes = _nodes(inventory, options, report) if inventory.is_complete else None
+    if nodes is not None and _Converter(inventory, nodes, options, report).run():
+        return report.result()
+    return Conversion((), report.result().losses)
+
+
+def _nodes(inventory: Inventory, options: Options, report: Report) -> dict[Resource, Node] | None:
+    nodes: dict[Resource, Node] = {}
+    first_of: dict[Service, Node] = {}
+    for one in inventory.of_kind("virtualNode"):
+        with report.catching():
+            node = read_node(one, inventory, options, report)
+            first = first_of.setdefault(node.service, node)
+            is_chosen = not options.services.keys().isdisjoint((node.name, node.host, first.name, first.host))
+            if first.host.partition(".")[2] not in ("", node.host.partition(".")[2]) and not is_chosen:
+                raise Unconvertible(one.origin, _shared(node.host, first.host, node.service))
+            if not report.unread(one.spec):
+                nodes[one] = node
+    return nodes if len(nodes) == len(inventory.of_kind("virtualNode")) else None
+
+
+def _shared(name: str, other: str, service: Service) -> str:
+    return f"{name} and {other} would both be the service {service.catalog_name}; pass -service {name}=NAME"
+
+
+class _Converter:
+    def __init__(self, inventory: Inventory, nodes: dict[Resource, Node], options: Options, report: Report) -> None:
+        self._inventory, self._options, self._report = inventory, options, report
+        self._nodes = list(nodes.values())
+        self._reader = RouteReader(inventory, nodes, options, report)
+        self._callers = Callers(report)
+        self._routings: dict[Resource, Routing] = {}
+        self._destinations: dict[Service, list[Node]] = {}
+        for node in self._nodes:
+            if node.listeners:
+                self._destinations.setdefault(node.service, []).append(node)
+
+    def run(self) -> bool:
+        """Add all manifests. Return False if the restrictions of a node could not be converted."""
+        self._add_services()
+        self._add_gateways()
+        try:
+            self._add_workloads()
+        except Unconvertible as error:
+            self._report.error(error.field, str(error))
+            return False
+        for nodes in self._destinations.values():
+            add_destination(nodes, self._callers.origination, self._report)
+            self._callers.add_intentions(nodes[0])
+        plaintext = (one for node in self._nodes if node.selector is not None for one in node.listeners)
+        if first := next((one for one in plaintext if not one.is_strict), None):
+            self._report.warn(
+                first.field,
+                "Mesh requires mTLS on this and every other listener; put a gateway in front of the services that "
+                "callers outside the mesh use, such as a load balancer",
+            )
+        return True
+
+    def _add_services(self) -> None:
+        first_of: dict[Service, Routing] = {}
+        for one in self._inventory.of_kind("virtualService"):
+            with self._report.catching():
+                routing = self._reader.routing(one)
+                if self._report.unread(one.spec) or not routing.routes:
+                    continue
+                first = first_of.setdefault(routing.service, routing)
+                if first.routes != routing.routes:
+                    raise Unconvertible(one.origin, _shared(one.name, first.resource.name, routing.service))
+                self._routings[one] = routing
+                if first is routing:
+                    self._add_routing(routing)
+        self._reader.report_unused()
+
+    def _add_routing(self, routing: Routing) -> None:
+        service, origin = routing.service, routing.resource.origin
+        spec: Json = {"hosts": [service.name]}
+        for route in routing.routes:
+            match = {**route.match, "port": route.port} if route.port else route.match
+            spec.setdefault("tcp" if route.protocol == "tcp" else "http", []).append(
+                route.rule(service.namespace, match)
+            )
+        if service not in self._destinations:
+            protocols = [one.protocol for one in routing.routes]
+            self._report.add(service_defaults(service, protocols, origin, self._report), origin, routing.resource.title)
+        body = resource(NETWORKING, "VirtualService", manifest_name(service.name), service.namespace, spec)
+        self._report.add(body, origin, routing.resource.title)
+
+    def _resolve(self, reference: Reference) -> tuple[str, Sequence[Route]]:
+        if reference.resource is None:
+            return reference.name, [self._reader.default_route("http", self._reader.assumed(reference))]
+        routing = self._routings.get(reference.resource)
+        return reference.resource.name, routing.routes if routing else ()
+
+    def _add_gateways(self) -> None:
+        routes: dict[Resource, list[Resource]] = {one: [] for one in self._inventory.of_kind("virtualGateway")}
+        for route in self._inventory.of_kind("gatewayRoute"):
+            with self._report.catching():
+                routes[parent_of(route, self._inventory, self._report)].append(route)
+        taken = {one.service: one.host for one in self._nodes}
+        for one, attached in routes.items():
+            with self._report.catching():
+                gateway = read_gateway(one, attached, self._inventory, self._resolve, self._options, self._report)
+                if gateway.service in taken:  # they would share an identity, and so each other's intentions
+                    name = one.object_name or one.name
+                    raise Unconvertible(one.origin, _shared(name, taken[gateway.service], gateway.service))
+                taken[gateway.service] = one.name
+                if not sum(self._report.unread(part.spec) for part in (one, *attached)):
+                    self._add_gateway(gateway)
+
+    def _add_gateway(self, gateway: Gateway) -> None:
+        given, service = gateway.resource, gateway.service
+        name = manifest_name(given.object_name or given.name)
+        spec = {"selector": {"app": service.name, "namespace": service.namespace}, "servers": gateway.servers}
+        self._report.add(resource(NETWORKING, "Gateway", name, given.namespace, spec), given.origin, given.title)
+        if gateway.rules:
+            routes = {"hosts": ["*"], "gateways": [name], "http": gateway.rules}
+            body = resource(NETWORKING, "VirtualService", f"{name}-gateway-routes", given.namespace, routes)
+            comment = f"The routes of {given.title}, each combined with the routes of its virtual service"
+            self._report.add(body, given.origin, comment)
+        if gateway.has_access_log:
+            self._report.add(_telemetry(name, service.namespace, {"app": service.name}), given.origin, given.title)
+        self._callers.allow(service, (name, service.name), gateway.targets, gateway.tls, given.origin)
+
+    def _drops_egress(self) -> bool:
+        meshes = self._inventory.of_kind("mesh")
+        if not meshes and self._nodes:
+            self._report.note(self._nodes[0].resource.origin, "the input has no mesh, so its egress filter is DROP_ALL")
+        filters = []
+        for spec in (one.spec for one in meshes):
+            filters.append(spec["egressFilter"]["type"].choice("ALLOW_ALL", "DROP_ALL", default="DROP_ALL"))
+            if spec["serviceDiscovery"]["ipPreference"]:
+                self._report.note(spec["serviceDiscovery"]["ipPreference"], IP_PREFERENCE)
+            for discovery in filter(None, (spec["serviceDiscoveryType"], spec["cloudMapNamespaceName"])):
+                self._report.note(discovery, "ignored: instances are found in Mesh's catalog")
+            if spec["namespaceSelector"]:
+                self._report.note(spec["namespaceSelector"], "add these namespaces to Mesh with the label `mesh/mode`")
+            self._report.unread(spec)
+        return set(filters) != {"ALLOW_ALL"}
+
+    def _add_workloads(self) -> None:
+        drops_egress = self._drops_egress()
+        first_of: dict[object, tuple[Node, list[object]]] = {}
+        with_aws: set[str] = set()
+        for node in self._nodes:
+            origin, title = node.resource.origin, node.resource.title
+            if node.selector is None:
+                if node.backends or node.has_access_log:
+                    self._report.note(origin, f"{title} has no proxy, so its backends and its log are ignored")
+                continue
+            scope, strict = sidecar(node, self._backends(node), drops_egress=drops_egress), peer_authentication(node)
+            key, settings = (node.namespace, *sorted(node.selector.items())), [scope["spec"], bool(strict)]
+            first, first_settings = first_of.setdefault(key, (node, settings))
+            if settings != first_settings:
+                raise Unconvertible(
+                    origin,
+                    f"{title} has the same workloads as {first.name}, but other backends or another TLS mode; tell "
+                    f"them apart with -service {node.name}=NAME or with their podSelector",
+                )
+            if first is node:
+                self._report.add(scope, origin, f"The backends of {title}, and the mesh's egress filter")
+                if strict:
+                    self._report.add(strict, origin, title)
+                if node.has_access_log:
+                    self._report.add(_telemetry(manifest_name(node.name), node.namespace, node.selector), origin, title)
+            if drops_egress and node.namespace not in with_aws:
+                with_aws.add(node.namespace)
+                comment = "DROP_ALL allowed AWS's APIs. This entry allows them to the whole namespace."
+                self._report.add(aws_entry(node.namespace), origin, comment)
+        for group in self._inventory.of_kind("backendGroup"):
+            for member in group.spec["virtualservices"].items():
+                self._inventory.object_reference("virtualService", member, group)
+            self._report.unread(group.spec)
+
+    def _backends(self, node: Node) -> list[Service]:
+        """Allow a node to call its backends, and return their services."""
+        services = []
+        for reference, tls in node.backends:
+            if reference.resource is None:
+                services.append(self._reader.assumed(reference).service)
+            elif routing := self._routings.get(reference.resource):
+                services.append(routing.service)
+                targets = (one for route in routing.routes for one in route.targets)
+                names = (node.host, node.name.lower(), node.service.name)
+                self._callers.allow(node.service, names, targets, tls, reference.field)
+        return services
+
+
+def _telemetry(name: str, namespace: str, labels: dict[str, str]) -> Json:
+    spec = {"selector": {"matchLabels": labels} if labels else None, "accessLogging": [{"disabled": False}]}
+    return resource("telemetry.istio.io/v1", "Telemetry", name, namespace, spec)

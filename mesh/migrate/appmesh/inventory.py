@@ -1,0 +1,230 @@
+"""The App Mesh resources in the input, from any of its four formats, and the references between them."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NamedTuple
+
+from mesh.migrate.appmesh.cloudformation import TYPE_PREFIX, Template
+from mesh.migrate.appmesh.spelling import rendered, respelled, terraform_value
+from mesh.migrate.conversion import Field, Report, Unconvertible
+from mesh.resources.foreign import APP_MESH_GROUP, APP_MESH_KINDS
+from mesh.resources.kubernetes import skip_reason
+
+_PARENTS: Final = {"route": "virtualRouter", "gatewayRoute": "virtualGateway"}
+_TERRAFORM: Final = "aws_appmesh_"
+
+
+@dataclass(frozen=True)
+class Options:
+    """The flags of `mesh migrate appmesh`."""
+
+    namespace: str = "default"
+    mesh: str = ""
+    parameters: Mapping[str, str] = field(default_factory=dict)
+    services: Mapping[str, str] = field(default_factory=dict)
+    external: Sequence[str] = ()
+    default_retries: bool = True
+
+
+@dataclass(frozen=True, eq=False)
+class Resource:
+    """An App Mesh resource. `kind`, `name` and `spec` are as in the API, and `parent` is a route's router or gateway.
+
+    `version` and `object_name` are set only for a custom resource of Kubernetes.
+    """
+
+    kind: str
+    name: str
+    namespace: str
+    spec: Field
+    origin: Field
+    mesh: str = ""
+    parent: str = ""
+    version: str = ""
+    object_name: str = ""
+
+    @property
+    def title(self) -> str:
+        """The kind and the name, such as `VirtualNode blue`."""
+        return f"{self.kind[0].upper()}{self.kind[1:]} {self.object_name or self.name}"
+
+
+class Reference(NamedTuple):
+    """A field that names a resource. `resource` is None if the input does not have it."""
+
+    field: Field
+    name: str
+    namespace: str
+    resource: Resource | None
+
+
+class Inventory:
+    """The resources of one mesh. `is_complete` is false if one of them could not be read."""
+
+    def __init__(self, documents: Sequence[Field], options: Options, report: Report) -> None:
+        self.is_complete = True
+        self.namespace_labels: dict[str, Field] = {}
+        self._options, self._report = options, report
+        self._by_name: dict[tuple[str, str, str], Resource] = {}
+        self._by_object: dict[tuple[str, str, str], Resource] = {}
+        self._mesh = options.mesh
+        for document in documents:
+            self._guarded(partial(self._read, document))
+
+    def of_kind(self, kind: str) -> list[Resource]:
+        """Return the resources of a kind, in the order of the input."""
+        return [one for one in self._by_name.values() if one.kind == kind]
+
+    def object_reference(self, kind: str, reference: Field, owner: Resource) -> Reference:
+        """Resolve a custom resource's `{name, namespace}`."""
+        name, namespace = reference["name"].required().text(), reference["namespace"].text(owner.namespace)
+        reference["uid"].take()
+        return Reference(reference, name, namespace, self._by_object.get((kind, namespace, name)))
+
+    def reference(self, kind: str, holder: Field, owner: Resource) -> Reference:
+        """Resolve the member of `holder` that names a resource of this kind: by object, by ARN or by name."""
+        if holder[f"{kind}Ref"]:
+            return self.object_reference(kind, holder[f"{kind}Ref"], owner)
+        given = holder[f"{kind}Arn"] or holder[kind] or holder[f"{kind}Name"].required()
+        if given.text().startswith("<"):
+            raise Unconvertible(given, f"the placeholder {given.text()} is not resolved; replace it")
+        name, namespace = given.text().rpartition("/")[2], owner.namespace
+        if owner.version == "v1beta1" and kind == "virtualNode":
+            name, _dot, qualifier = name.partition(".")
+            namespace = qualifier or namespace
+            return Reference(given, name, namespace, self._by_object.get((kind, namespace, name)))
+        return Reference(given, name, namespace, self._by_name.get((kind, "", name)))
+
+    def _guarded(self, read: partial[None]) -> None:
+        try:
+            read()
+        except Unconvertible as error:
+            self._report.error(error.field, str(error))
+            self.is_complete = False
+
+    def _read(self, document: Field) -> None:
+        value = document.value
+        assert isinstance(value, dict)
+        if document["apiVersion"].text().startswith(f"{APP_MESH_GROUP}/"):
+            self._custom_resource(document)
+        elif value.get("kind") == "Namespace":
+            self.namespace_labels[document["metadata"]["name"].text()] = document["metadata"]["labels"]
+        elif "apiVersion" in value:
+            if not skip_reason(value):
+                self._report.note(document["kind"], "skipped: it is not an App Mesh resource")
+        elif "Resources" in value:
+            template = Template(document, self._options.parameters)
+            for logical_id, resource in document["Resources"].members().items():
+                if isinstance(resource.value, dict) and resource["Type"].text().startswith(TYPE_PREFIX):
+                    self._guarded(partial(self._stack_resource, template, logical_id, resource))
+        elif "terraform_version" in value:
+            for kind, attributes in _terraform_resources(document):
+                self._guarded(partial(self._terraform_resource, kind, attributes))
+        else:
+            self._api_resource(document)
+
+    def _api_resource(self, document: Field) -> None:
+        """Read the output of `aws appmesh describe-*`, or the input of `create-*`, which has no envelope."""
+        body = next((document[kind] for kind in APP_MESH_KINDS if document[kind]), document)
+        kind = next((kind for kind in APP_MESH_KINDS if body[f"{kind}Name"]), "")
+        if not kind or (kind == "mesh" and any(body["spec"][one] for one in ("listeners", "provider", "httpRoute"))):
+            raise Unconvertible(
+                document,
+                "the document names no App Mesh resource; pass the output of `aws appmesh describe-*`, custom "
+                "resources, a CloudFormation template or Terraform state",
+            )
+        for name in ("metadata", "tags", "clientToken", "meshOwner"):
+            body[name].take()
+        name, mesh = rendered(body[f"{kind}Name"]).required().text(), body["meshName"].text()
+        parent = body[f"{_PARENTS[kind]}Name"].required().text() if kind in _PARENTS else ""
+        body["spec"].take()
+        if body["status"]["status"].text() == "DELETED":
+            self._report.note(body["status"], f"skipped: {name} was deleted")
+        elif self._report.unread(body):
+            self.is_complete = False
+        else:
+            spec = respelled(body["spec"], rendered)
+            self._add(Resource(kind, name, self._options.namespace, spec, body, mesh, parent))
+
+    def _custom_resource(self, document: Field) -> None:
+        version = document["apiVersion"].choice(f"{APP_MESH_GROUP}/v1beta1", f"{APP_MESH_GROUP}/v1beta2")[-7:]
+        kind = _kind(document["kind"], document["kind"].text(), "backendGroup")
+        metadata, spec = document["metadata"], respelled(document["spec"], rendered)
+        object_name = rendered(metadata["name"]).required().text()
+        namespace = rendered(metadata["namespace"]).text(self._options.namespace)
+        if kind == "mesh" or (version, kind) == ("v1beta1", "virtualService"):
+            name = object_name
+        else:
+            name = f"{object_name}{'.' if kind == 'virtualService' else '_'}{namespace}"
+        for member in (metadata, document["spec"], document["status"], spec["meshRef"]["uid"]):
+            member.take()
+        self.is_complete &= not self._report.unread(document)
+        name = spec["awsName"].text(name)
+        mesh = object_name if kind == "mesh" else spec["meshName"].text(spec["meshRef"]["name"].text())
+        self._add(Resource(kind, name, namespace, spec, document, mesh, "", version, object_name))
+
+    def _stack_resource(self, template: Template, logical_id: str, resource: Field) -> None:
+        kind, properties = _kind(resource["Type"], resource["Type"].text()[len(TYPE_PREFIX) :]), resource["Properties"]
+        if not template.exists(resource):
+            self._report.note(resource["Condition"], f"skipped: the condition of {logical_id} is false")
+            return
+        mesh = ""
+        with suppress(Unconvertible):  # a mesh's name is not part of the output
+            mesh = template.resolved(properties["MeshName"]).text()
+        name = mesh or logical_id if kind == "mesh" else template.name_of(logical_id)
+        parent = ""
+        if kind in _PARENTS:
+            parent = template.resolved(properties[f"V{_PARENTS[kind][1:]}Name"]).required().text()
+        spec = respelled(properties["Spec"], template.prepare)
+        self._add(Resource(kind, name, self._options.namespace, spec, resource, mesh, parent))
+
+    def _terraform_resource(self, resource_type: Field, attributes: Field) -> None:
+        kind = _kind(resource_type, resource_type.text().removeprefix(_TERRAFORM).title().replace("_", ""))
+        name, spec = attributes["name"].required().text(), respelled(attributes["spec"], terraform_value)
+        parent = ""
+        if kind in _PARENTS:
+            parent = attributes["virtual_router_name" if kind == "route" else "virtual_gateway_name"].required().text()
+        mesh = attributes["mesh_name"].text(name)
+        self._add(Resource(kind, name, self._options.namespace, spec, attributes, mesh, parent))
+
+    def _add(self, resource: Resource) -> None:
+        self._mesh = self._mesh or resource.mesh
+        if resource.mesh not in ("", self._mesh):
+            if self._options.mesh:
+                self._report.note(resource.origin, f"skipped: {resource.title} is in the mesh {resource.mesh}")
+                return
+            raise Unconvertible(
+                resource.origin, f"the input has the meshes {self._mesh} and {resource.mesh}; choose one with -mesh"
+            )
+        first = self._by_name.setdefault((resource.kind, resource.parent, resource.name), resource)
+        if first is resource and resource.version:
+            first = self._by_object.setdefault((resource.kind, resource.namespace, resource.object_name), resource)
+        if first.spec.value != resource.spec.value:
+            place = first.origin.place
+            raise Unconvertible(
+                resource.origin, f"{resource.title} is also defined at {place.file}:{place.line}; keep only one"
+            )
+
+
+def _kind(at: Field, given: str, *more: str) -> str:
+    kind = given[:1].lower() + given[1:]
+    if kind not in (*APP_MESH_KINDS, *more):
+        raise Unconvertible(at, f"{at.text()} is not a kind of App Mesh")
+    return kind
+
+
+def _terraform_resources(document: Field) -> Iterator[tuple[Field, Field]]:
+    """Yield the type and attributes of each App Mesh resource in a state file, or in `terraform show -json`."""
+    if document["modules"] or document["planned_values"]:
+        raise Unconvertible(
+            document, "this is a plan or an old state format; pass the output of `terraform show -json`"
+        )
+    modules = [document, document["values"]["root_module"]]
+    for module in modules:  # the list grows during the loop
+        modules += module["child_modules"].items()
+        for resource in module["resources"].items():
+            if resource["type"].text().startswith(_TERRAFORM) and resource["mode"].text() != "data":
+                current = (one["attributes"] for one in resource["instances"].items() if not one["deposed"])
+                yield from ((resource["type"], one) for one in (resource["values"], *current) if one)
