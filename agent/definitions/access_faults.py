@@ -14,7 +14,8 @@ from mesh.resources.validity import SECURITY_KINDS
 NOT_DROPPED: Final = "-warn-only does not drop any part of a resource that controls access: fix it, or remove it"
 
 _GROUP = "security.istio.io"
-_KINDS = tuple(kind.lower() for kind in (*SECURITY_KINDS, "Sidecar", SERVICE_INTENTIONS, JWT_PROVIDER))
+_CONSUL_KINDS = ("ServiceIntentions", "JWTProvider", "GatewayPolicy", "RouteAuthFilter", "TrafficPermissions")
+_KINDS = tuple(kind.lower() for kind in (*SECURITY_KINDS, "Sidecar", SERVICE_INTENTIONS, JWT_PROVIDER, *_CONSUL_KINDS))
 # Fields of the mesh settings, of config entries and of routes, in lower case and without underscores.
 _FIELDS = ("outboundtrafficpolicy", "mutualtlsmode", "meshdestinationsonly", "requestnormalization", "externalauth")
 _HARMLESS = ("spec.ingress", "spec.inboundConnectionPool")  # Sidecar fields that do not control access

@@ -30,6 +30,7 @@ from agent.parsing.yaml_limits import AliasBudget, MisplacedYaml, TooManyValues,
 from mesh.errors import ConfigError, InvalidRequest, MeshError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.pattern_budget import PatternBudget, charge_patterns_in, limited_patterns
+from mesh.resources import consul_crds
 from mesh.resources.annotations import read_annotations
 from mesh.resources.document import MESH_CONFIG, Document, entry_of
 from mesh.resources.expansion import added_destinations
@@ -265,7 +266,9 @@ class _Reader:
 
     def _object(self, piece: _Piece, value: dict[str, object]) -> None:
         if "Kind" in value or _member(value, "kind") in CONFIG_KINDS or "-" in _member(value, "kind"):
-            self._config_entry(piece)
+            self._config_entry(piece, value)
+        elif str(value.get("apiVersion")).startswith(f"{consul_crds.GROUP}/"):
+            self._consul_resource(piece, value)
         elif "apiVersion" not in value and "kind" not in value and MESH_SETTINGS.spec.fields.keys().isdisjoint(value):
             text = "the document has no kind, so it is neither a resource nor a config entry"
             self._refuse_at(piece, (), "", f"{text}; to register a service, use `mesh services register`")
@@ -274,19 +277,29 @@ class _Reader:
         else:
             self._dialect(piece, value)
 
-    def _config_entry(self, piece: _Piece) -> None:
-        kind, name = (_member(piece.value, key) for key in ("kind", "name"))
+    def _consul_resource(self, piece: _Piece, value: dict[str, object]) -> None:
+        try:
+            entry, notes = consul_crds.applied_entry(value, self._namespace)
+        except ConfigError as error:
+            subject = f"{value.get('kind')} {_member(value.get('metadata'), 'name')}".strip()
+            self._refuse(piece, *_place(piece.source, _keys_in(str(error), value, ())), subject, str(error))
+            return
+        source = with_namespace(piece.source, value, None, self._namespace) if self._namespace else ""
+        self._config_entry(piece, entry, notes, source)
+
+    def _config_entry(self, piece: _Piece, value: object, more_notes: tuple[str, ...] = (), source: str = "") -> None:
+        kind, name = (_member(value, key) for key in ("kind", "name"))
         if self._names_only:
-            self._accept(piece, Accepted(ConfigEntry(kind, name or SINGLETON_NAMES.get(kind, ""))))
+            self._accept(piece, Accepted(ConfigEntry(kind, name or SINGLETON_NAMES.get(kind, "")), source=source))
             return
         try:
             with collected(lenient=False) as notes:
-                entry = checked_config_entry(piece.value)
+                entry = checked_config_entry(value)
         except (MeshError, MalformedJson) as error:
             line, column = _place(piece.source, keys_named(piece.value, str(error)))
             self._refuse(piece, line, column, f"{kind} {name}".strip(), str(error))
             return
-        self._accept(piece, Accepted(entry, tuple(notes)))
+        self._accept(piece, Accepted(entry, (*more_notes, *notes), source=source))
 
     def _dialect(self, piece: _Piece, value: dict[str, object]) -> None:
         kind = kind_of(str(value.get("apiVersion", "")), str(value.get("kind", "")))

@@ -13,7 +13,7 @@ from mesh.errors import ConfigError
 from mesh.model.config_entry import SERVICE_INTENTIONS
 from mesh.model.intention import WILDCARD
 from mesh.names import qualified_name
-from mesh.resources.names import DEFAULT_NAMESPACE
+from mesh.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE
 
 Json = dict[str, Any]
 
@@ -44,13 +44,58 @@ _REFERENCES: Final = {
     "TerminatingGateway": ("services.*.name",),
     "ExportedServices": ("services.*.name",),
 }
+_ADVICE: Final = {
+    "ControlPlaneRequestLimit": "set `limits.request_limits` in the agent configuration",
+    "GatewayClassConfig": "remove it, and the `parametersRef` of its GatewayClass",
+    "GatewayPolicy": "use a RequestAuthentication and an AuthorizationPolicy whose `targetRefs` name the Gateway",
+    "MeshService": "name the service in the route's `backendRefs`",
+    "PeeringAcceptor": "run `mesh peering generate-token`",
+    "PeeringDialer": "run `mesh peering establish`",
+    "RateLimit": "set `limits.request_limits` in the agent configuration",
+    "Registration": "use a ServiceEntry, or `PUT /v1/catalog/register`",
+    "RouteAuthFilter": "use a RequestAuthentication and an AuthorizationPolicy whose `targetRefs` name the Gateway",
+    "RouteRetryFilter": "set `retry` in the route's rule",
+    "RouteTimeoutFilter": "set `timeouts` in the route's rule",
+    "SamenessGroup": "list the peers in the `failover` of a ServiceResolver",
+}
+_CATALOG_NAMESPACES: Final = (DEFAULT_NAMESPACE, ROOT_NAMESPACE, "mesh-system")  # these qualify no names
+_TOP: Final = ("apiVersion", "kind", "metadata", "spec", "status")
 _LABEL: Final = re.compile(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?")
 
 
-def config_entry_of(kind: str, name: str, namespace: str, spec: Mapping[str, Any], *, is_mesh_wide: bool) -> Json:
+def applied_entry(manifest: Mapping[str, Any], namespace: str = "") -> tuple[Json, tuple[str, ...]]:
+    """Return the config entry and the notes for a manifest of `mesh apply`. Raise ConfigError if it is invalid.
+
+    `namespace` is that of `-n`. ACLs decide what the caller may configure, so the namespace only qualifies names.
+    """
+    kind, metadata, spec = str(manifest.get("kind")), manifest.get("metadata"), manifest.get("spec") or {}
+    if kind not in ENTRY_KINDS:
+        advice = _ADVICE.get(kind, f"the supported kinds of {GROUP} are {', '.join(ENTRY_KINDS)}")
+        raise ConfigError(f"{kind} is not supported: {advice}")
+    if manifest["apiVersion"] != f"{GROUP}/{VERSION}":
+        raise ConfigError(f"apiVersion: {manifest['apiVersion']} is not {GROUP}/{VERSION}")
+    if unknown := sorted(manifest.keys() - set(_TOP)):
+        raise ConfigError(f"{unknown[0]!r}: unknown field; valid fields are {', '.join(_TOP)}")
+    if not isinstance(metadata, Mapping) or not isinstance(metadata.get("name"), str) or not isinstance(spec, Mapping):
+        raise ConfigError("the resource needs `metadata.name`, and its `spec` must be an object")
+    own = str(metadata.get("namespace") or namespace or DEFAULT_NAMESPACE)
+    if not _LABEL.fullmatch(own):
+        raise ConfigError(f"metadata.namespace: {own!r} is not a valid namespace")
+    if namespace not in ("", own):
+        raise ConfigError(f"metadata.namespace: {own} does not match -n {namespace}; change one of them")
+    is_mesh_wide = own in _CATALOG_NAMESPACES or not kind.startswith("Service")
+    entry = config_entry_of(kind, metadata["name"], own, spec, is_mesh_wide=is_mesh_wide, is_confined=False)
+    note = f"a service `NAME` in this resource means `NAME_{own}`; remove its namespace to use the names as they are"
+    return entry, () if is_mesh_wide else (note,)
+
+
+def config_entry_of(
+    kind: str, name: str, namespace: str, spec: Mapping[str, Any], *, is_mesh_wide: bool, is_confined: bool = True
+) -> Json:
     """Return the input form of a resource's config entry. Raise ConfigError if it exceeds its namespace.
 
     With `is_mesh_wide`, the resource may configure anything, and a name without a namespace is the catalog's name.
+    Without `is_confined`, it may configure the services of other namespaces.
     """
     body: Json = copy.deepcopy(dict(spec))
     if reserved := sorted(key for key in body if key.replace("_", "").lower() in ("kind", "name", "meta")):
@@ -61,7 +106,7 @@ def config_entry_of(kind: str, name: str, namespace: str, spec: Mapping[str, Any
         own_namespace = home
         if kind == "ServiceIntentions":
             name, own_namespace = _destination(body.pop("destination", None), home)
-        if not is_mesh_wide and (own_namespace != namespace or not _LABEL.fullmatch(name)):
+        if is_confined and not is_mesh_wide and (own_namespace != namespace or not _LABEL.fullmatch(name)):
             raise ConfigError(
                 f"a {kind} in {namespace} can configure only one Service of that namespace, not {name!r} in "
                 f"{own_namespace}; create it in that Service's namespace, or in Mesh's"
