@@ -9,7 +9,7 @@ from collections.abc import Iterable, Set
 from mesh.errors import ConfigError
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD
-from mesh.names import fold
+from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, differing, is_http_like, traffic_config
 from mesh.traffic.fields import Table
@@ -17,7 +17,7 @@ from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import Graph, Resolver, compile_graph, concerned_services, protocol_of, related_services
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.rule_checks import refuse_if
-from mesh.traffic.service_resources import parse_service
+from mesh.traffic.service_resources import parse_service, parse_target
 
 Key = tuple[str, str]  # kind and name
 
@@ -235,7 +235,8 @@ class _Change:
                 _check_chains(service, names, self._before, self._after, self._datacenter, is_changed=is_changed)
         is_written = self._kind == SERVICE_TRAFFIC and (self._kind, self._name) in self._entries
         if is_written and _has_chain(self._name, self._after, self._datacenter):
-            _check_policies(compile_chain(self._name, self._after, datacenter=self._datacenter))
+            chain = compile_chain(self._name, self._after, datacenter=self._datacenter)
+            _check_policies(chain, _future_targets(chain, self._after, self._datacenter))
 
 
 def _has_chain(service: str, config: TrafficConfig, datacenter: str) -> bool:
@@ -246,7 +247,20 @@ def _has_chain(service: str, config: TrafficConfig, datacenter: str) -> bool:
     return True
 
 
-def _check_policies(chain: Chain) -> None:
+def _future_targets(chain: Chain, config: TrafficConfig, datacenter: str) -> set[str]:
+    """Return the names that a chain's targets will have once their Kubernetes Services have instances.
+
+    Until then, resources refer to `api_shop` as `shop/api`.
+    """
+    targets = list(chain.targets)
+    name, namespace = split_qualified_name(chain.service)
+    if name != chain.service and _has_chain(f"{namespace}/{name}", config, datacenter):
+        targets += compile_chain(f"{namespace}/{name}", config, datacenter=datacenter).targets
+    services = (service for service, subset in (parse_target(one.name) for one in targets) if not subset)
+    return {fold(qualified_name(one.name, one.namespace)) for one in services}
+
+
+def _check_policies(chain: Chain, future_targets: Set[str]) -> None:
     """Raise ConfigError if a service-traffic entry has a policy for a target that no route uses.
 
     This is checked only when the service-traffic entry itself is written, so that changes to other entries can remove
@@ -255,7 +269,7 @@ def _check_policies(chain: Chain) -> None:
     known = [target.name for target in (chain.target, *chain.targets)]
     for name in chain.policies:
         refuse_if(
-            name not in map(fold, known),
+            name not in map(fold, known) and name not in future_targets,
             f"{SERVICE_TRAFFIC} {chain.service}: no route uses the policy target {name!r}; the targets are "
             f"{', '.join(known)}",
         )
