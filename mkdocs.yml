@@ -110,6 +110,8 @@ nav:
           - how-to/mesh-gateways.md
           - how-to/regional-failover.md
           - how-to/gossip.md
+      - Migration:
+          - how-to/migrate-from-linkerd.md
   - Kubernetes:
       - kubernetes/index.md
       - kubernetes/install.md
@@ -129,6 +131,7 @@ nav:
       - reference/cli.md
       - reference/http-api.md
       - reference/api-reference.md
+      - reference/migrate-linkerd.md
       - reference/gateway-listeners.md
       - reference/gateway-api.md
       - reference/gateway-requests.md

@@ -5,6 +5,7 @@ import click
 from agent.cli.common.flags import GoGroup
 from agent.cli.migrate.appmesh import appmesh
 from agent.cli.migrate.consul import consul
+from agent.cli.migrate.linkerd import linkerd
 
 
 @click.group(cls=GoGroup)
@@ -14,3 +15,4 @@ def migrate() -> None:
 
 migrate.add_command(consul)
 migrate.add_command(appmesh)
+migrate.add_command(linkerd)

@@ -1,0 +1,165 @@
+"""Kubernetes' side of the input: label selectors, workloads and Services."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import product
+from math import prod
+from typing import Final, NamedTuple
+
+from mesh.kubernetes.catalog import instance_labels, port_protocol
+from mesh.migrate.conversion import Field, Unconvertible
+from mesh.migrate.linkerd.inputs import WORKLOAD_KINDS, Inputs, Resource, text_map
+from mesh.model.ports import protocol_by_name
+
+Labels = dict[str, str]
+
+DEFAULT_POLICY: Final = "config.linkerd.io/default-inbound-policy"
+REQUIRE_IDENTITY: Final = "config.linkerd.io/proxy-require-identity-inbound-ports"
+OPAQUE_PORTS: Final = "config.linkerd.io/opaque-ports"
+ALTERNATIVES_MAX: Final = 64  # policies for one selector
+# Mesh sets these labels of an instance itself, so a selector on them would not test the pod's.
+_OWN_LABELS: Final = frozenset(instance_labels("namespace", "account", "pod", {})[0])
+
+
+class Requirement(NamedTuple):
+    """One condition of a label selector."""
+
+    key: str
+    operator: str
+    values: tuple[str, ...]
+
+
+class Selector(NamedTuple):
+    """A Kubernetes label selector. Without requirements, it selects everything."""
+
+    requirements: tuple[Requirement, ...] = ()
+
+    def selects(self, labels: Mapping[str, str]) -> bool:
+        """Return whether the labels meet every requirement."""
+        return all(
+            (labels.get(key) in values if operator.endswith("In") else key in labels) == (operator in ("In", "Exists"))
+            for key, operator, values in self.requirements
+        )
+
+    def alternatives(self) -> tuple[list[Labels], bool]:
+        """Return the `matchLabels` that together select at least the same pods, and whether they select no others."""
+        choices: dict[str, list[str]] = {}
+        listed = [one for one in self.requirements if one.operator == "In" and one.key not in _OWN_LABELS]
+        for key, _operator, values in listed:
+            choices[key] = [value for value in dict.fromkeys(values) if value in choices.get(key, values)]
+        if prod(map(len, choices.values())) > ALTERNATIVES_MAX:
+            return [{key: values[0] for key, values in choices.items() if len(values) == 1}], False
+        found = [dict(zip(choices, values, strict=True)) for values in product(*choices.values())]
+        return found, len(listed) == len(self.requirements)
+
+
+def read_selector(given: Field) -> Selector:
+    """Parse `matchLabels` and `matchExpressions`."""
+    found = [Requirement(key, "In", (value,)) for key, value in text_map(given["matchLabels"]).items()]
+    for one in given["matchExpressions"].items():
+        operator = one["operator"].required().choice("In", "NotIn", "Exists", "DoesNotExist")
+        values = tuple(value.text() for value in one["values"].items())
+        if operator.endswith("In") and not values:
+            raise Unconvertible(one, f"the operator {operator} requires values")
+        found.append(Requirement(one["key"].required().text(), operator, values))
+    for unknown in given.unread():
+        raise Unconvertible(unknown, "unknown field; a selector has matchLabels and matchExpressions")
+    return Selector(tuple(found))
+
+
+@dataclass(frozen=True, eq=False)
+class Workload:
+    """A pod template. `ports` are by name, and `match_labels` are the labels that outlast its rollouts."""
+
+    resource: Resource
+    labels: Labels
+    match_labels: Labels
+    ports: dict[str, int]
+    annotations: dict[str, Field]
+
+
+class ServicePort(NamedTuple):
+    """A port of a Service. `target` is the pod's port.
+
+    `declared` is the protocol that Mesh reads from the port, or "". `protocol` is the same, unless the port is opaque.
+    """
+
+    number: int
+    target: int | str
+    protocol: str
+    declared: str
+    has_app_protocol: bool
+    field: Field
+
+
+@dataclass(frozen=True, eq=False)
+class Service:
+    """A Kubernetes Service with its TCP ports."""
+
+    resource: Resource
+    selector: Labels
+    ports: tuple[ServicePort, ...]
+
+
+class Cluster:
+    """The input's workloads by namespace, and its Services by namespace and name."""
+
+    def __init__(self, inputs: Inputs) -> None:
+        self.workloads: dict[str, list[Workload]] = {}
+        self.services: dict[tuple[str, str], Service] = {}
+        for one in inputs.of(*WORKLOAD_KINDS):
+            with inputs.essential():
+                # The pods of a ReplicaSet or a Job have labels that change with each rollout.
+                owners = [owner["kind"].text() for owner in one.document["metadata"]["ownerReferences"].items()]
+                if any(owner in WORKLOAD_KINDS for owner in owners):
+                    inputs.report.note(one.document["kind"], f"skipped: its {owners[0]} describes these pods")
+                else:
+                    self.workloads.setdefault(one.namespace, []).append(_workload(one))
+        for one in inputs.of("Service"):
+            with inputs.report.catching():
+                service = Service(one, text_map(one.spec["selector"]), tuple(_service_ports(one)))
+                self.services[one.namespace, one.name] = service
+
+    def with_labels(self, namespace: str, labels: Labels) -> list[Workload]:
+        """Return the workloads that have all these labels."""
+        return [one for one in self.workloads.get(namespace, ()) if labels.items() <= one.labels.items()]
+
+    def selector_of(self, workload: Workload) -> Labels:
+        """Return labels that select the workload, and as few others as possible."""
+        is_alone = self.with_labels(workload.resource.namespace, workload.match_labels) == [workload]
+        labels = workload.match_labels if workload.match_labels and is_alone else workload.labels
+        return {key: value for key, value in labels.items() if key not in _OWN_LABELS}
+
+
+def read_port(given: Field) -> int | str:
+    """Return the number or the name of a port."""
+    return given.integer(least=1, most=65535) if given.required().text().lstrip("-").isdigit() else given.text()
+
+
+def _workload(resource: Resource) -> Workload:
+    owner = resource.spec["jobTemplate"]["spec"] if resource.kind == "CronJob" else resource.spec
+    pod = resource.document if resource.kind == "Pod" else owner["template"]
+    containers = (*pod["spec"]["initContainers"].items(), *pod["spec"]["containers"].items())
+    ports = (port for container in containers for port in container["ports"].items() if port["name"])
+    return Workload(
+        resource,
+        text_map(pod["metadata"]["labels"]),
+        text_map(owner["selector"]["matchLabels"]),
+        {port["name"].text(): port["containerPort"].required().integer(least=1, most=65535) for port in ports},
+        pod["metadata"]["annotations"].members(),
+    )
+
+
+def _service_ports(service: Resource) -> Iterator[ServicePort]:
+    opaque = service.annotations[OPAQUE_PORTS].text() if OPAQUE_PORTS in service.annotations else ""
+    ranges = [[end.strip() for end in word.split("-")] for word in opaque.split(",")]
+    numeric = [ends for ends in ranges if all(end.isdecimal() and len(end) <= 5 for end in ends)]
+    for port in service.spec["ports"].items():
+        if port["protocol"].text("TCP") == "TCP":
+            number = port["port"].required().integer(least=1, most=65535)
+            is_opaque = any(int(ends[0]) <= number <= int(ends[-1]) for ends in numeric)
+            target = read_port(port["targetPort"]) if port["targetPort"] else number
+            by_field = port_protocol(port["appProtocol"].text())
+            declared = by_field or protocol_by_name(port["name"].text())
+            is_opaque |= port["appProtocol"].text() == "linkerd.io/opaque"
+            yield ServicePort(number, target, "tcp" if is_opaque else declared, declared, bool(by_field), port)
