@@ -111,6 +111,7 @@ nav:
           - how-to/regional-failover.md
           - how-to/gossip.md
       - Migration:
+          - how-to/migrate-from-app-mesh.md
           - how-to/migrate-from-linkerd.md
   - Kubernetes:
       - kubernetes/index.md
@@ -131,6 +132,7 @@ nav:
       - reference/cli.md
       - reference/http-api.md
       - reference/api-reference.md
+      - reference/migrate-appmesh.md
       - reference/migrate-linkerd.md
       - reference/gateway-listeners.md
       - reference/gateway-api.md

@@ -28,16 +28,28 @@ class Callers:
                     self._originate(target.node, tls)
                     self._sources.setdefault(target.service, set()).add(caller.catalog_name)
 
-    def add_intentions(self, node: Node) -> None:
-        """Add the intentions of a node's service, which deny all other callers."""
-        name, sources = node.service.catalog_name, sorted(self._sources.get(node.service, ()))
+    def has_callers(self, service: Service) -> bool:
+        """Return whether any caller is allowed."""
+        return service in self._sources
+
+    def allow_name(
+        self, caller: Service, names: Sequence[str], service: Service, nodes: Sequence[Node], at: Field
+    ) -> None:
+        """Allow a caller to dial a virtual service, whose own `nodes` may not be among its routes' targets.
+
+        A transparent proxy serves only the addresses of the services that intentions allow it to call.
+        """
+        if not service.is_external and all(self._admits(one, caller, names, at) for one in nodes):
+            self._sources.setdefault(service, set()).add(caller.catalog_name)
+
+    def add_intentions(self, service: Service, origin: Field) -> None:
+        """Add the intentions of a service, which deny all other callers."""
+        name, sources = service.catalog_name, sorted(self._sources.get(service, ()))
         if not sources:
-            self._report.warn(
-                node.resource.origin, f"nothing in the input has {name} as a backend, so intentions deny all callers"
-            )
+            self._report.warn(origin, f"nothing in the input has {name} as a backend, so intentions deny all callers")
         rules = [*({"Name": one, "Action": "allow"} for one in sources), {"Name": "*", "Action": "deny"}]
         body = {"Kind": "service-intentions", "Name": name, "Sources": rules}
-        self._report.add(body, node.resource.origin, "The nodes and gateways whose backends lead to this service")
+        self._report.add(body, origin, "The nodes and gateways whose backends lead to this service")
 
     def _admits(self, node: Node, caller: Service, names: Sequence[str], at: Field) -> bool:
         """Return whether each list of subject alternative names has the caller, as a DNS name or a URI's last part."""

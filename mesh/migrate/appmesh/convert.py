@@ -6,7 +6,7 @@ from mesh.migrate.appmesh.access import NETWORKING, Callers, aws_entry, peer_aut
 from mesh.migrate.appmesh.destinations import add_destination, service_defaults
 from mesh.migrate.appmesh.gateways import Gateway, parent_of, read_gateway
 from mesh.migrate.appmesh.inventory import Inventory, Options, Reference, Resource
-from mesh.migrate.appmesh.names import Service, manifest_name
+from mesh.migrate.appmesh.names import Service, is_kubernetes_host, manifest_name
 from mesh.migrate.appmesh.nodes import IP_PREFERENCE, Node, read_node
 from mesh.migrate.appmesh.routes import Route, RouteReader, Routing
 from mesh.migrate.conversion import Conversion, Field, Json, Report, Unconvertible, resource
@@ -34,8 +34,15 @@ def _nodes(inventory: Inventory, options: Options, report: Report) -> dict[Resou
             node = read_node(one, inventory, options, report)
             first = first_of.setdefault(node.service, node)
             is_chosen = not options.services.keys().isdisjoint((node.name, node.host, first.name, first.host))
-            if first.host.partition(".")[2] not in ("", node.host.partition(".")[2]) and not is_chosen:
+            is_one_service = all(is_kubernetes_host(each.host, each.namespace) for each in (first, node))
+            if first.host != node.host and not (is_chosen or is_one_service):
                 raise Unconvertible(one.origin, _shared(node.host, first.host, node.service))
+            if {each.reference.name for each in first.backends} != {each.reference.name for each in node.backends}:
+                report.warn(
+                    one.spec["backends"],
+                    f"{first.name} is the same service with other backends, and intentions cannot tell the two apart; "
+                    "only a transparent proxy limits each to its own",
+                )
             if not report.unread(one.spec):
                 nodes[one] = node
     return nodes if len(nodes) == len(inventory.of_kind("virtualNode")) else None
@@ -68,7 +75,10 @@ class _Converter:
             return False
         for nodes in self._destinations.values():
             add_destination(nodes, self._callers.origination, self._report)
-            self._callers.add_intentions(nodes[0])
+            self._callers.add_intentions(nodes[0].service, nodes[0].resource.origin)
+        for service, origin in {one.service: one.resource.origin for one in self._routings.values()}.items():
+            if service not in self._destinations and self._callers.has_callers(service):
+                self._callers.add_intentions(service, origin)
         plaintext = (one for node in self._nodes if node.selector is not None for one in node.listeners)
         if first := next((one for one in plaintext if not one.is_strict), None):
             self._report.warn(
@@ -104,6 +114,14 @@ class _Converter:
         if service not in self._destinations:
             protocols = [one.protocol for one in routing.routes]
             self._report.add(service_defaults(service, protocols, origin, self._report), origin, routing.resource.title)
+            # In Kubernetes, a Service provides the address, and the catalog sync owns this entry.
+            if not (routing.resource.version and is_kubernetes_host(routing.resource.name, service.namespace)):
+                entry = {
+                    "Kind": "service-traffic",
+                    "Name": service.catalog_name,
+                    "Meta": {"namespace": service.namespace},
+                }
+                self._report.add(entry, origin, "This entry gives a virtual IP to a service without instances")
         body = resource(NETWORKING, "VirtualService", manifest_name(service.name), service.namespace, spec)
         self._report.add(body, origin, routing.resource.title)
 
@@ -204,6 +222,8 @@ class _Converter:
                 targets = (one for route in routing.routes for one in route.targets)
                 names = (node.host, node.name.lower(), node.service.name)
                 self._callers.allow(node.service, names, targets, tls, reference.field)
+                own = self._destinations.get(routing.service, ())
+                self._callers.allow_name(node.service, names, routing.service, own, reference.field)
         return services
 
 
