@@ -149,6 +149,7 @@ nav:
       - reference/network-namespaces.md
       - reference/acl.md
       - reference/replication.md
+      - reference/migrate-consul.md
       - reference/metrics.md
       - reference/response-flags.md
       - reference/service-ports.md

@@ -86,10 +86,11 @@ def main(arguments=()):
             fill(consul, keys[len(keys) // 10 :], tokens[len(tokens) // 10 :])
             sources["snapshot"] = "-snapshot", consul.save_snapshot(folder / "whole.snap")
             sources["API"] = "-consul-http-addr", consul.url, "-consul-token", consul.token
-            rows = {title: measure(folder / title.replace(", ", "-"), source) for title, source in sources.items()}
-    print(f"{'source':20}{'objects':>9}{'seconds':>9}{'command, CPU s':>16}{'server, CPU s':>15}{'command, MB':>13}")
-    for title, (objects, took_s, command_s, server_s, peak_mb) in rows.items():
-        print(f"{title:20}{objects:>9}{took_s:>9.1f}{command_s:>16.1f}{server_s:>15.1f}{peak_mb:>13.0f}")
+            print(f"{'source':20}{'objects':>9}{'seconds':>9}{'own CPU s':>11}{'server CPU s':>14}{'own MB':>8}")
+            rows = {}
+            for number, (title, source) in enumerate(sources.items()):
+                rows[title] = measure(folder / str(number), source)
+                print("{:20}{:>9}{:>9.1f}{:>11.1f}{:>14.1f}{:>8.0f}".format(title, *rows[title]), flush=True)
     is_fast = all(row[1] <= SECONDS_MAX for row in rows.values())
     is_flat = rows["snapshot"][-1] <= GROWTH_MAX * rows["snapshot, a tenth"][-1]
     return verdict(f"within {SECONDS_MAX} s, in memory that does not grow with the snapshot", met=is_fast and is_flat)

@@ -105,7 +105,7 @@ class Import:
             reader = SnapshotReader()
             with open_snapshot(self._source) as records:
                 take(reader.items(records))
-            self.report.left_out = reader.left_out
+            self.report.left_out, spool.has_dead_links = reader.left_out, True
             return _Origin(reader.datacenter, None, [])
         consul = self._source
         require_readable(consul)

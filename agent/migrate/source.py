@@ -36,7 +36,7 @@ _LISTS: Final[Mapping[Kind, str]] = {
 def require_readable(cluster: Cluster) -> None:
     """Raise PermissionDenied unless the client's token may read everything, including secrets.
 
-    Consul before 1.11 filters results without saying so, so only the token's policies can show this.
+    Old versions of Consul filter results without saying so, so only the token's policies can show this.
     """
     response = cluster.call("GET", "/v1/acl/token/self", accept=(ACLS_DISABLED, 403))
     if response.status_code == ACLS_DISABLED:

@@ -27,6 +27,7 @@ class Spool:
         self.counts: Counter[Kind] = Counter()
         self.names: dict[tuple[Kind, str], str] = {("policy", one): "" for one in BUILTIN_POLICIES}
         self.enterprise_example = ""  # an object outside the default namespace, if there is one
+        self.has_dead_links = False  # only in a snapshot is a link to an unknown policy or role certainly dead
         self._files = files
 
     @property
@@ -51,7 +52,8 @@ class Spool:
         file = self._files[kind]
         file.seek(0)
         while length := file.read(_LENGTH_BYTES):
-            yield without_dead_links(_DECODER.decode(file.read(int.from_bytes(length))), self.names)
+            item = _DECODER.decode(file.read(int.from_bytes(length)))
+            yield without_dead_links(item, self.names) if self.has_dead_links else item
 
 
 @contextmanager

@@ -2,14 +2,20 @@
 
 import base64
 import json
-from contextlib import chdir
+from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
 import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
+from agent.migrate.cluster import Cluster
+from agent.migrate.source import read_items
+from agent.migrate.target import delete_items
+from mesh.migrate.consul.items import KINDS
+from mesh.model.acl import ANONYMOUS_ACCESSOR
 from tests.migrate.consul import ConsulAgent, TokenAgent, consul_server, mesh_server, needs_consul, running
 from tests.migrate.consul_data import APP_SECRET, KEYS, Ids, fill
 from tests.support.consul_snapshots import archive_of, key_record, policy_record, token_record, uuid_of
@@ -265,3 +271,18 @@ def test_the_acl_endpoint_validates_each_object(world):
     for batch in ({"Tokens": [token] * 257}, {"Tokens": [token], "Roles": [{}]}):
         assert world.mesh.request("PUT", "/v1/import/acl", json.dumps(batch).encode())[0] == 400
     assert world.mesh.request("PUT", "/v1/import/query", b'{"ID": "db", "Service": {"Service": "db"}}')[0] == 500
+
+
+def test_every_imported_object_can_be_deleted_again(world):
+    def client(name, agent):
+        http = httpx.Client(base_url=agent.url, headers={"X-Consul-Token": agent.token}, timeout=60, trust_env=False)
+        return Cluster(name, stack.enter_context(http))
+
+    with ExitStack() as stack:
+        consul, mesh = client("Consul", world.consul), client("Mesh", world.mesh)
+        for kind in reversed(KINDS):
+            names = {item.name for item in read_items(consul, kind) if item.body}
+            kept = {result.name for result in delete_items(mesh, kind, names) if result.outcome != "deleted"}
+            assert kept == ({ANONYMOUS_ACCESSOR} if kind == "token" else set())
+            assert names & {item.name for item in read_items(mesh, kind)} == kept
+        assert [result.outcome for result in delete_items(mesh, "key", ["batch/locked"])] == ["rejected"]

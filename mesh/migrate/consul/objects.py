@@ -27,6 +27,7 @@ _DERIVED: Final = frozenset(
 _VERBATIM: Final = frozenset(
     ("Meta", "NodeMeta", "ServiceMeta", "Config", "Arguments", "Add", "Set", "Header", "TaggedAddresses", "Weights")
 )
+_LINKS: Final[Mapping[str, Kind]] = {"Policies": "policy", "Roles": "role"}
 _NODE_FIELDS: Final = ("ID", "Node", "Address", "TaggedAddresses", "Locality", "Partition")
 _NAME_FIELDS: Final[Mapping[Kind, str]] = {"auth-method": "Name", "token": "AccessorID", "node": "Node", "key": "Key"}
 
@@ -123,9 +124,6 @@ def without_dead_links(item: Item, existing: Container[tuple[Kind, str]]) -> Ite
         if name in body:
             body[name] = [link for link in body[name] if (kind, link["ID"]) in existing]
     return replace(item, body=body)
-
-
-_LINKS: Final[Mapping[str, Kind]] = {"Policies": "policy", "Roles": "role"}
 
 
 def dependencies(item: Item) -> Iterator[tuple[Kind, str]]:
