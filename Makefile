@@ -198,7 +198,7 @@ $(TERRAFORM)/.ready:
 bench: $(INSTALLED)/.ready $(ENVOY)/.ready $(TRAEFIK)/.ready  ## Compare with Envoy, Traefik, etcd and Consul on this machine
 	$(USING_COMPILED) $(BIN)/python -m benchmarks $(ARGS)
 
-examples: bytecode  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
+examples: bytecode $(CONSUL)/.ready  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
 	$(BIN)/python -m pytest -rs -n 3 tests/manual/examples.py $(ARGS)
 
 gateways: bytecode $(H2SPEC)/h2spec  ## Try gateways with real agents, clients and an ACME server (needs root and pebble)

@@ -112,6 +112,7 @@ nav:
           - how-to/gossip.md
       - Migration:
           - how-to/migrate-from-app-mesh.md
+          - how-to/migrate-from-consul.md
           - how-to/migrate-from-linkerd.md
   - Kubernetes:
       - kubernetes/index.md
@@ -133,6 +134,7 @@ nav:
       - reference/http-api.md
       - reference/api-reference.md
       - reference/migrate-appmesh.md
+      - reference/migrate-mirror.md
       - reference/migrate-linkerd.md
       - reference/gateway-listeners.md
       - reference/gateway-api.md

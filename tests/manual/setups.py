@@ -3,12 +3,13 @@
 import json
 import sys
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.manual.hosts import Shell, shells
 from tests.manual.pages import DEFAULT_HOST, ROOT, Command, File
+from tests.migrate.consul import CONSUL, CONSUL_TOKEN
 from tests.tools.record_release import checkout
 
 SERVERS = ("server1", "server2", "server3")
@@ -34,9 +35,9 @@ def sample(folder: Path) -> Iterator[dict[str, Shell]]:
 
 
 @contextmanager
-def installed(folder: Path) -> Iterator[dict[str, Shell]]:
-    """The hosts server1 to server3, client1 and new (10.78.0.1 to .5), with the commands of tools.py."""
-    with shells([*AGENTS, "new"], folder) as started:
+def installed(folder: Path, names: Sequence[str] = (*AGENTS, "new")) -> Iterator[dict[str, Shell]]:
+    """Hosts with the commands of tools.py: by default server1 to server3, client1 and new (10.78.0.1 to .5)."""
+    with shells(names, folder) as started:
         for tool in ("systemctl", "journalctl", "scp"):
             _script(folder / "bin" / tool, f'exec {sys.executable} -IS {ROOT}/tests/manual/tools.py {tool} "$@"')
         for shell in started.values():
@@ -69,6 +70,36 @@ def released(folder: Path) -> Iterator[dict[str, Shell]]:
         yield started
 
 
+@contextmanager
+def consul(folder: Path) -> Iterator[dict[str, Shell]]:
+    """A Consul cluster with ACLs: consul1 is its server, and host1 runs `api` with a sidecar. Nothing runs on mesh1."""
+    with installed(folder, ("consul1", "mesh1", "host1")) as started:
+        server, host = started["consul1"], started["host1"]
+        (folder / "bin/consul").symlink_to(CONSUL)
+        for shell in started.values():
+            shell.require(f"echo {CONSUL_TOKEN} | tee consul.token >agent.token")
+        acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": CONSUL_TOKEN, "agent": CONSUL_TOKEN}}
+        settings = {"acl": acl, "primary_datacenter": "dc1", "connect": {"enabled": True}, "encrypt": GOSSIP_KEY}
+        settings |= {"disable_update_check": True, "data_dir": "/var/lib/consul", "performance": {"raft_multiplier": 1}}
+        for shell in (server, host):
+            shell.save(File(shell.name, "/etc/consul.d/agent.json", json.dumps(settings)))
+        agent = "consul agent -config-dir=/etc/consul.d >consul.log 2>&1"
+        server.require(f"export CONSUL_HTTP_TOKEN={CONSUL_TOKEN}; {agent} -server -bootstrap -client=0.0.0.0 &")
+        server.follow(Command(server.name, "consul kv put api/color blue"))
+        rules = 'service_prefix "api" { policy = "write" } key_prefix "api/" { policy = "read" }'
+        server.require(f"consul acl policy create -name=api -rules='{rules}'")
+        token = server.require("consul acl token create -policy-name=api | awk '/SecretID/ {print $2}'").strip()
+        service = {"name": "api", "port": 8080, "token": token, "connect": {"sidecar_service": {}}}
+        host.save(File(host.name, "/etc/consul.d/api.json", json.dumps({"service": service})))
+        host.require(f"echo {token} >api.token; {agent} -join={server.address} &")
+        host.follow(Command(host.name, "consul catalog services -token-file=api.token", expected=["api-sidecar-proxy"]))
+        host.require(
+            "consul connect proxy -sidecar-for=api -token-file=api.token >sidecar.log 2>&1 & echo $! >sidecar.pid"
+        )
+        server.follow(Command(server.name, "curl -sf localhost:8500/v1/connect/ca/roots | grep -q BEGIN"))
+        yield started
+
+
 def _script(path: Path, command: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{command}\n")
@@ -95,4 +126,11 @@ def _start_cluster(started: dict[str, Shell], secure: str) -> None:
         started[name].follow(Command(name, anonymous, expected=["403"]))
 
 
-SETUPS = {"empty": empty, "sample": sample, "installed": installed, "secured": secured, "released": released}
+SETUPS = {
+    "empty": empty,
+    "sample": sample,
+    "installed": installed,
+    "secured": secured,
+    "released": released,
+    "consul": consul,
+}

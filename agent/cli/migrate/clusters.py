@@ -1,5 +1,7 @@
 """The flags and clients for the two clusters of a migration from Consul."""
 
+import os
+import socket
 from typing import TYPE_CHECKING
 
 import click
@@ -47,3 +49,8 @@ def connect_mesh(timeout_s: float = _TIMEOUT_S) -> "Cluster":
     from agent.migrate.cluster import Cluster
 
     return Cluster("Mesh", http_client(agent_address(), timeout_s), default_params())
+
+
+def process_name() -> str:
+    """Return the name under which this process holds the mirror's lock."""
+    return f"{socket.gethostname()} (process {os.getpid()})"

@@ -12,7 +12,7 @@ from agent.migrate.target.common import Policy, batches, is_rejection, rejection
 from mesh.migrate.consul.items import Body, Item, Result
 from mesh.model.transaction import TRANSACTION_OPERATIONS_MAX
 
-_LOCKED: Final = "a session holds its lock in Mesh"
+LOCKED: Final = "a session holds its lock in Mesh"
 
 
 class _Stored(msgspec.Struct, rename="pascal"):
@@ -43,7 +43,7 @@ def delete_keys(mesh: Cluster, names: Iterable[str]) -> Iterator[Result]:
         due = [(item.name, old.modify_index) for item, old in rows if old.modify_index and not old.session]
         failed = _apply(mesh, [{"Verb": "delete-cas", "Key": key, "Index": index} for key, index in due])
         for item, old in rows:
-            reason = _LOCKED if old.session else failed.get(item.name, "")
+            reason = LOCKED if old.session else failed.get(item.name, "")
             yield Result(item.name, "rejected" if reason else "deleted", reason)
 
 
@@ -64,7 +64,7 @@ def _write_batch(mesh: Cluster, batch: list[Item], policy: Policy) -> Iterator[R
         is_same = (old.value or "", old.flags) == (item.body["Value"], item.body["Flags"])
         outcome = policy.outcome(exists=old.modify_index > 0, is_same=is_same)
         if old.session and not is_same:
-            results.append(Result(item.name, "rejected", _LOCKED))
+            results.append(Result(item.name, "rejected", LOCKED))
             continue
         results.append(Result(item.name, outcome))
         if policy.writes(outcome):

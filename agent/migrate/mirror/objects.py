@@ -1,0 +1,234 @@
+"""The streams that copy keys, ACLs, config entries, prepared queries and external nodes from Consul to Mesh.
+
+An object is written when it changes in Consul, and deleted when Consul deletes it. A change made in Mesh stays until
+then, and an object that Consul never had is left alone.
+"""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from agent.migrate.cluster import Cluster
+from agent.migrate.mirror.lock import Term
+from agent.migrate.mirror.pairing import Pair
+from agent.migrate.mirror.streams import Pass
+from agent.migrate.source import read_items, read_node
+from agent.migrate.target import delete_items, write_items
+from agent.migrate.target.keys import LOCKED
+from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result
+from mesh.migrate.consul.ledger import INDEXED_KINDS, PENDING, Ledger, digest, version_of
+from mesh.model.config_entry import SERVICE_INTENTIONS
+
+T = TypeVar("T")
+
+POLL_S: Final = 0.5
+REREAD_S: Final = 60.0  # the objects are read this often even if no index has changed
+ATTEMPTS: Final = 3  # an object can arrive a pass ahead of one that it refers to
+
+_LEDGER_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}copied"
+_AGENT_META: Final = "consul-network-segment"
+_NO_MATCH: Final = "mesh-migrate"
+
+
+class _Subject(NamedTuple):
+    """The kinds of one stream, and reads whose index changes with any of their objects, but whose result is short."""
+
+    kinds: tuple[Kind, ...]
+    probes: Mapping[str, Mapping[str, str]]
+
+
+OBJECT_STREAMS: Final = {
+    "kv": _Subject(("key",), {"/v1/kv/": {"keys": "", "separator": "/"}}),
+    "acl": _Subject(
+        ACL_KINDS,
+        {
+            "/v1/acl/tokens": {"authmethod": _NO_MATCH},
+            **{f"/v1/acl/{table}": {} for table in ("policies", "roles", "auth-methods", "binding-rules")},
+        },
+    ),
+    "config": _Subject(
+        ("entry", "query"),
+        {
+            "/v1/config/proxy-defaults": {},
+            "/v1/connect/intentions/match": {"by": "destination", "name": _NO_MATCH},
+            "/v1/query": {},
+        },
+    ),
+    "external-nodes": _Subject(("node",), {"/v1/catalog/services": {}, "/v1/health/state/warning": {}}),
+}
+
+
+class _Shard(msgspec.Struct, rename="pascal"):
+    value: bytes | None = None
+
+
+class _Changes(NamedTuple):
+    items: list[Item]
+    deleted: set[int]
+
+
+def names_in(cluster: Cluster, kind: Kind) -> list[str]:
+    """List the names of a cluster's objects, if possible without reading each of them."""
+    if kind == "node":
+        return [item.name for item in _external_nodes(cluster)]
+    names = []
+
+    def note(name: str, index: int) -> bool:
+        del index
+        names.append(name)
+        return False
+
+    for _ in read_items(cluster, kind, note):
+        pass
+    return names
+
+
+def _external_nodes(cluster: Cluster) -> list[Item]:
+    # A new agent can register its services before the leader adds `serfHealth`. Its metadata shows the agent even then.
+    nodes = (item for item in read_items(cluster, "node") if not item.skip)
+    return [item for item in nodes if _AGENT_META not in item.body.get("NodeMeta", ())]
+
+
+class ObjectStream:
+    """The stream `name` of OBJECT_STREAMS. It ignores keys that start with one of `excluded`."""
+
+    def __init__(self, pair: Pair, name: str, excluded: tuple[str, ...], term: Term) -> None:
+        self._pair, self._term = pair, term
+        self._subject = OBJECT_STREAMS[name]
+        self._excluded = (MIRROR_KEY_PREFIX, *excluded)
+        self._ledgers: dict[Kind, Ledger] = {}
+        self._indexes: list[str] = []
+        self._read_at = -math.inf
+        self._notes: list[str] = []
+        self._rejections: Counter[tuple[Kind, str]] = Counter()
+
+    def step(self) -> Pass:
+        known, self._indexes = self._indexes, []  # until this pass has succeeded, the next one reads everything
+        if known:
+            time.sleep(POLL_S)
+        read_at = time.monotonic()
+        indexes = [
+            self._pair.consul.call("GET", path, None, params, accept=(401, 404)).headers.get("X-Consul-Index", "")
+            for path, params in self._subject.probes.items()
+        ]
+        if indexes == known and read_at < self._read_at + REREAD_S:
+            self._indexes = indexes
+            return Pass(time.monotonic(), notes=self._notes)
+        changes = {kind: self._read(kind) for kind in self._subject.kinds}
+        self._pair.require_complete(self._pair.consul)
+        self._pair.require_complete(self._pair.mesh)
+        results = [(kind, one) for kind in changes for one in self._write(kind, changes[kind].items)]
+        rejected = ((kind, one.name) for kind, one in results if one.outcome == "rejected")
+        self._rejections = Counter({key: self._rejections[key] + 1 for key in rejected})
+        results = [(kind, self._settled(kind, one)) for kind, one in results]
+        results += [(kind, one) for kind in reversed(changes) for one in self._delete(kind, changes[kind].deleted)]
+        errors = _described(results, "rejected")
+        self._notes = _described(results, "skipped", "conflict")
+        if not errors:
+            self._indexes, self._read_at = indexes, read_at
+        written = sum(result.outcome in ("created", "updated", "deleted") for _, result in results)
+        return Pass(read_at, written, errors, self._notes)
+
+    def _settled(self, kind: Kind, result: Result) -> Result:
+        """Turn a lasting rejection into a note, unless it can leave Mesh with wider access than Consul."""
+        is_outdated = self._ledger(kind).version(digest(result.name)) not in (None, PENDING)
+        is_intention = kind == "entry" and result.name.startswith(f"{SERVICE_INTENTIONS}/")
+        if self._rejections[kind, result.name] < ATTEMPTS or is_outdated or is_intention:
+            return result
+        return result._replace(outcome="skipped")
+
+    def _is_excluded(self, kind: Kind, name: str) -> bool:
+        return kind == "key" and name.startswith(self._excluded)
+
+    def _read(self, kind: Kind) -> _Changes:
+        ledger, listed = self._ledger(kind), set[int]()
+
+        def is_wanted(name: str, index: int) -> bool:
+            listed.add(key := digest(name))
+            return not self._is_excluded(kind, name) and (kind not in INDEXED_KINDS or ledger.version(key) != index)
+
+        found: Iterable[Item]
+        if kind == "node":
+            found = [item for item in _external_nodes(self._pair.consul) if is_wanted(item.name, item.index)]
+        else:
+            found = read_items(self._pair.consul, kind, is_wanted)
+        items = [item for item in found if ledger.version(digest(item.name)) != version_of(item)]
+        return _Changes(items, ledger.missing_from(listed))
+
+    def _write(self, kind: Kind, items: list[Item]) -> list[Result]:
+        ledger = self._ledger(kind)
+        versions = {item.name: version_of(item) for item in items if not item.problem and not item.skip}
+        # The record comes first. Otherwise a crash could leave a token in Mesh that no later deletion reaches.
+        for key in map(digest, versions):
+            if ledger.version(key) is None:
+                ledger.record(key, PENDING)
+        self._save(kind)
+        results = _sparing_locks(write_items(self._pair.mesh, kind, self._while_locked(items), overwrite=True))
+        done = {result.name for result in results if result.outcome != "rejected"}.intersection(versions)
+        for item in self._while_locked(item for item in items if item.name in done):
+            if kind == "node":
+                _align_node(self._pair.mesh, item)
+            ledger.record(digest(item.name), versions[item.name])
+        self._save(kind)
+        return results
+
+    def _delete(self, kind: Kind, deleted: set[int]) -> list[Result]:
+        if not deleted:
+            return []
+        names = [name for name in names_in(self._pair.mesh, kind) if digest(name) in deleted]
+        self._pair.require_complete(self._pair.mesh)
+        names = [name for name in names if not self._is_excluded(kind, name)]
+        results = _sparing_locks(delete_items(self._pair.mesh, kind, self._while_locked(names)))
+        for key in deleted - {digest(result.name) for result in results if result.outcome == "rejected"}:
+            self._ledger(kind).forget(key)
+        self._save(kind)
+        return results
+
+    def _while_locked(self, values: Iterable[T]) -> Iterator[T]:
+        for value in values:
+            self._term.require()
+            yield value
+
+    def _ledger(self, kind: Kind) -> Ledger:
+        if kind not in self._ledgers:
+            mesh = self._pair.mesh
+            response = mesh.call("GET", f"{_LEDGER_PATH}/{kind}/", None, {"recurse": ""}, accept=(404,))
+            shards = [] if response.status_code == 404 else mesh.decoded(response, list[_Shard])
+            self._ledgers[kind] = Ledger(shard.value or b"" for shard in shards)
+        return self._ledgers[kind]
+
+    def _save(self, kind: Kind) -> None:
+        ledger = self._ledger(kind)
+        for number, shard in self._while_locked(ledger.unsaved().items()):
+            self._pair.mesh.call("PUT", f"{_LEDGER_PATH}/{kind}/{number}", shard)
+            ledger.mark_saved(number)
+
+
+def _sparing_locks(results: Iterable[Result]) -> list[Result]:
+    """Give up on keys that are locked in Mesh. Their users have moved, and a retry would hit the next release."""
+    return [one._replace(outcome="conflict") if one.reason == LOCKED else one for one in results]
+
+
+def _align_node(mesh: Cluster, item: Item) -> None:
+    """Copy the health of an external node, and remove the rows that Consul has removed. An import does neither."""
+    stored = read_node(mesh, item.name)
+    if stored is None:
+        return
+    services = {service["ID"] for service in item.body.get("Services", ())}
+    checks = {check["CheckID"]: check for check in item.body.get("Checks", ())}
+    for service in stored.body.get("Services", ()):
+        if service["ID"] not in services:
+            mesh.call("PUT", "/v1/catalog/deregister", {"Node": item.name, "ServiceID": service["ID"]})
+    for old in stored.body.get("Checks", ()):
+        if (check := checks.get(old["CheckID"])) is None:
+            mesh.call("PUT", "/v1/catalog/deregister", {"Node": item.name, "CheckID": old["CheckID"]})
+        elif check.get("Status") != old.get("Status"):
+            mesh.call("PUT", "/v1/catalog/register", {"Node": item.name, "SkipNodeUpdate": True, "Check": check})
+
+
+def _described(results: Iterable[tuple[Kind, Result]], *outcomes: str) -> list[str]:
+    return [f"{kind} {result.name}: {result.reason}" for kind, result in results if result.outcome in outcomes]

@@ -1,0 +1,89 @@
+"""The state of a move from Consul, read from both clusters."""
+
+import time
+from typing import Final
+
+import msgspec
+
+from agent.migrate.cluster import Cluster
+from agent.migrate.mirror.catalog import read_catalog
+from agent.migrate.mirror.lock import SESSION_TTL_S, Report, read_lock
+from agent.migrate.mirror.objects import names_in
+from agent.migrate.mirror.pairing import require_product, roots_of, sidecar_problems
+from mesh.errors import Refused
+from mesh.migrate.consul.catalog_mirror import copy_name
+from mesh.migrate.consul.items import KINDS, MIRROR_KEY_PREFIX
+from mesh.migrate.consul.progress import Host, ServiceProgress, hosts_of, services_of, stale_copies
+from mesh.names import fold
+
+LAG_S_MAX: Final = 30.0
+POLL_S: Final = 0.25
+
+
+class Session(msgspec.Struct, frozen=True, rename="pascal"):
+    """A session in Consul, which may hold locks."""
+
+    id: str = msgspec.field(name="ID")
+    name: str = ""
+    node: str = ""
+
+
+class Status(msgspec.Struct, frozen=True, rename="pascal"):
+    """What runs in each cluster. `problems` are the reasons not to move a host now."""
+
+    mirror: Report | None
+    services: list[ServiceProgress]
+    consul_hosts: list[Host]
+    mesh_hosts: list[Host]
+    consul_sessions: list[Session]
+    problems: list[str]
+    only_in_mesh: dict[str, list[str]] = {}
+
+
+def wait_for_status(consul: Cluster, mesh: Cluster, *, node: str, wait_s: float) -> Status:
+    """Return the first status without problems, or the last one after `wait_s`. Raise MeshError if a read fails."""
+    require_product(consul)
+    require_product(mesh)
+    deadline = time.monotonic() + wait_s
+    while (status := _status(consul, mesh, node)).problems and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return status
+
+
+def only_in_mesh(consul: Cluster, mesh: Cluster) -> dict[str, list[str]]:
+    """Return the names of the objects that Consul lacks, by kind."""
+    found: dict[str, list[str]] = {}
+    for kind in KINDS:
+        names = set(names_in(mesh, kind)).difference(names_in(consul, kind))
+        if names := {name for name in names if kind != "key" or not name.startswith(MIRROR_KEY_PREFIX)}:
+            found[kind] = sorted(names)
+    return found
+
+
+def _status(consul: Cluster, mesh: Cluster, node: str) -> Status:
+    report = read_lock(mesh)
+    with_sidecars = report.with_sidecars if report else bool(roots_of(consul).trust_domain)
+    theirs, ours = read_catalog(consul)[0], read_catalog(mesh)[0]
+    names = {fold(name) for name in (node, copy_name(node, "consul"), copy_name(node, "mesh"))}
+    if node and not any(fold(one.node) in names for one in (*theirs, *ours)):
+        raise Refused(f"neither cluster has the node {node}; check -node")
+    problems = _mirror_problems(report)
+    if with_sidecars:
+        problems += sidecar_problems(consul, mesh)
+    stale = stale_copies(theirs, ours, with_sidecars=with_sidecars, node=node)
+    problems += [f"the copy {name} differs from its original" for name in stale]
+    sessions = consul.get("/v1/session/list", list[Session])
+    return Status(report, services_of(theirs, ours), hosts_of(theirs), hosts_of(ours), sessions, problems)
+
+
+def _mirror_problems(report: Report | None) -> list[str]:
+    if report is None or not report.streams:
+        return ["no mirror is running, so the health of all copies is frozen: start `mesh migrate mirror`"]
+    if (age_s := time.time() - report.updated) > SESSION_TTL_S:
+        return [f"the mirror on {report.holder} last reported {age_s:.0f} s ago: check that process and its clock"]
+    problems = []
+    for name, stream in report.streams.items():
+        problems += [f"{name}: {error}" for error in stream.errors]
+        if not stream.errors and stream.lag_seconds > LAG_S_MAX:
+            problems.append(f"{name}: the lag is {stream.lag_seconds:.0f} s")
+    return problems
