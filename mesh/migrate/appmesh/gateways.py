@@ -7,7 +7,7 @@ it directly to instances, so each gateway route is combined with each route of i
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, cast
 
 from mesh.errors import InvalidRequest
 from mesh.migrate.appmesh.inventory import Inventory, Options, Reference, Resource
@@ -65,7 +65,8 @@ def read_gateway(
     for selector in (spec["namespaceSelector"], spec["gatewayRouteSelector"]):
         selector.take()  # `parent_of` has evaluated them
     servers = [_server(one, service, report) for one in spec["listeners"].items()]
-    groups, targets = [], []
+    groups = []
+    targets: list[Target] = []
     for route in routes:
         _key, body = one_of(route.spec, *(f"{protocol}Route" for protocol in _PROTOCOLS))
         match = _match(body["match"], is_grpc=bool(route.spec["grpcRoute"]))
@@ -250,7 +251,7 @@ def _combined_path(outer: _Path, inner: Json, at: Field) -> _Path | None:
 
 
 def _matches(wanted: Json, text: str, at: Field) -> bool:
-    ((kind, value),) = wanted.items()
+    ((kind, value),) = cast(dict[Literal["exact", "prefix", "regex"], str], wanted).items()
     try:
         return bool(compile_string(StringMatch(kind, value))(text.encode()))
     except InvalidRequest as error:
