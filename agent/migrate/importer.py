@@ -83,9 +83,9 @@ class Import:
             if isinstance(self._source, Path):
                 self._compare(spool)
                 return
-        with open_spool(options.kinds) as spool:
-            self._read(spool)  # a running Consul may have changed meanwhile
-            self._compare(spool)
+            with open_spool(options.kinds) as again:
+                self._read_again(self._source, spool, again)
+                self._compare(again)
 
     def _require_mesh(self) -> None:
         if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
@@ -95,22 +95,29 @@ class Import:
             )
         require_readable(self._mesh)
 
-    def _read(self, spool: Spool) -> _Origin:
-        def take(items: Iterator[Item]) -> None:
-            for item in items:
-                spool.add(item)
-                self._progress("Reading", spool.counts.total(), 0)
+    def _take(self, spool: Spool, items: Iterator[Item]) -> None:
+        for item in items:
+            spool.add(item)
+            self._progress("Reading", spool.counts.total(), 0)
 
+    def _read_again(self, consul: Cluster, first: Spool, spool: Spool) -> None:
+        """Read a running Consul's current state. Unchanged ACLs are reused, since each token may take a request."""
+        acl_kinds = [kind for kind in spool.kinds if kind in ACL_KINDS]
+        is_same = all(_is_unchanged(consul, first, kind) for kind in acl_kinds)
+        for kind in spool.kinds:
+            self._take(spool, first.items(kind) if is_same and kind in acl_kinds else read_items(consul, kind))
+
+    def _read(self, spool: Spool) -> _Origin:
         if isinstance(self._source, Path):
             reader = SnapshotReader()
             with open_snapshot(self._source) as records:
-                take(reader.items(records))
+                self._take(spool, reader.items(records))
             self.report.left_out, spool.has_dead_links = reader.left_out, True
             return _Origin(reader.datacenter, None, [])
         consul = self._source
         require_readable(consul)
         for kind in spool.kinds:
-            take(read_items(consul, kind))
+            self._take(spool, read_items(consul, kind))
         agent = consul.get("/v1/agent/self", Body)
         debug = agent.get("DebugConfig") or {}
         default = (debug.get("ACLResolverSettings") or debug).get("ACLDefaultPolicy")
@@ -187,6 +194,18 @@ class Import:
             overwrite = self._options.overwrite and not is_comparison
             for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
                 record(kind, result)
+
+
+def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:
+    """Return whether Consul lists the spool's objects of one kind, each with the same ModifyIndex."""
+    difference = sum(hash((item.name, item.index)) for item in spool.items(kind))
+
+    def subtract(name: str, index: int) -> bool:
+        nonlocal difference
+        difference -= hash((name, index))
+        return False
+
+    return not list(read_items(consul, kind, subtract)) and difference == 0
 
 
 def _shown(spool: Spool, kind: Kind, name: str) -> str:

@@ -286,3 +286,14 @@ def test_every_imported_object_can_be_deleted_again(world):
             assert kept == ({ANONYMOUS_ACCESSOR} if kind == "token" else set())
             assert names & {item.name for item in read_items(mesh, kind)} == kept
         assert [result.outcome for result in delete_items(mesh, "key", ["batch/locked"])] == ["rejected"]
+
+
+def test_the_comparison_finds_what_changed_in_consul_during_the_import(world, monkeypatch):
+    def change(_kind, result):
+        if result.name == "app/config":
+            world.consul.write("/v1/kv/late", "")
+            world.consul.write("/v1/acl/token", {"AccessorID": uuid_of(30)})
+
+    monkeypatch.setattr("agent.cli.migrate.consul._print_result", change)
+    output = world.run(*world.api(), "-verbose", "-skip=entries").stdout
+    assert f"Missing token {uuid_of(30)}\nMissing key late\n" in output
