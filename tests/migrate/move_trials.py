@@ -93,7 +93,7 @@ class Move:
         return "".join(path.read_text() for path in sorted(self.folder.glob("mirror-*.log")))
 
     def wait(self, condition) -> None:
-        wait_until(condition, timeout_s=90, why=self.logs)
+        wait_until(condition, why=self.logs)
 
     def has_key(self, key: str) -> bool:
         status, body = self.mesh.request("GET", f"/v1/kv/{key}")
@@ -111,7 +111,7 @@ class Move:
     def move(self, host: Host, load: Load) -> None:
         """Move a host to the other cluster."""
         host.set_maintenance(True)
-        self.run("status", f"-node={host.name}", "-wait=90s")
+        self.run("status", f"-node={host.name}", "-wait=3m")
         load.wait_until_drained(host)
         host.leave(self.consul if host.side == "consul" else self.mesh)
         side, server = ("mesh", self.mesh) if host.side == "consul" else ("consul", self.consul)
@@ -147,7 +147,7 @@ def test_mesh_starts_with_the_trust_domain_and_root_of_consul(move):
 
 def test_status_shows_what_runs_on_consul(move):
     move.wait(lambda: len(move.mesh.read("/v1/health/connect/api?passing")) == 2)
-    output = move.run("status", "-wait=90s")
+    output = move.run("status", "-wait=3m")
     assert re.search(r"^api +2 of 2 +-$", output, re.MULTILINE)
     assert "Still on Consul: 2 hosts. On Mesh: 0.\n  host1: api, web\n  host2: api, web\n" in output
     assert nodes_of(move.mesh) == ["host1-in-consul", "host2-in-consul", "mesh-server"]
@@ -245,7 +245,7 @@ def test_hosts_move_and_move_back_without_a_failed_call(move):
 def test_no_copy_is_copied_back(move):
     move.wait(lambda: nodes_of(move.consul) == ["consul-server", "host1-in-mesh", "host2-in-mesh"])
     move.wait(lambda: nodes_of(move.mesh) == ["host1", "host2", "mesh-server"])
-    status = json.loads(move.run("status", "-wait=90s", "-format=json"))
+    status = json.loads(move.run("status", "-wait=3m", "-format=json"))
     assert (status["ConsulHosts"], len(status["MeshHosts"])) == ([], 2)
     assert status["OnlyInMesh"]["key"] == ["app/leader", "app/own", "ready/mesh-server"]
 

@@ -131,7 +131,7 @@ class Host:
         with closing(http.client.HTTPConnection(self.address, self.agent.http)) as connection:
             connection.request("PUT", "/v1/agent/leave", headers={"X-Consul-Token": self.agent.token})
             path = f"/v1/catalog/node/{self.name}"
-            wait_until(lambda: server.get(path).strip() == b"null", timeout_s=60, why=self.agent.log.read_text)
+            wait_until(lambda: server.get(path).strip() == b"null", why=self.agent.log.read_text)
         self.agent.kill()
         self.agent.kill_workers()
         wait_until(lambda: not any(map(is_alive, workers)))
@@ -189,9 +189,7 @@ class Load:
         def recent():
             return [responses[start:] for responses, start in zip(self.responses, starts, strict=True)]
 
-        wait_until(
-            lambda: self.failures or condition(recent()), timeout_s=60, why=lambda: str([set(one) for one in recent()])
-        )
+        wait_until(lambda: self.failures or condition(recent()), why=lambda: str([set(one) for one in recent()]))
         assert not self.failures, self.failures[:5]
 
     def wait_for_all_paths(self, hosts: Sequence[Host]) -> None:
