@@ -35,7 +35,7 @@ _NO_MATCH: Final = "mesh-migrate"
 
 
 class _Subject(NamedTuple):
-    """The kinds of one stream, and reads whose index changes with any of their objects, but whose result is short."""
+    """The kinds of one stream, and reads whose index changes with any of their objects."""
 
     kinds: tuple[Kind, ...]
     probes: Mapping[str, Mapping[str, str]]
@@ -54,7 +54,7 @@ OBJECT_STREAMS: Final = {
         ("entry", "query"),
         {
             "/v1/config/proxy-defaults": {},
-            "/v1/connect/intentions/match": {"by": "destination", "name": _NO_MATCH},
+            "/v1/connect/intentions": {},
             "/v1/query": {},
         },
     ),
