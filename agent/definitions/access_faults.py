@@ -14,10 +14,13 @@ from mesh.resources.validity import SECURITY_KINDS
 NOT_DROPPED: Final = "-warn-only does not drop any part of a resource that controls access: fix it, or remove it"
 
 _GROUP = "security.istio.io"
-_CONSUL_KINDS = ("ServiceIntentions", "JWTProvider", "GatewayPolicy", "RouteAuthFilter", "TrafficPermissions")
+_CONSUL_KINDS = (
+    "ServiceIntentions", "JWTProvider", "GatewayPolicy", "RouteAuthFilter", "RouteExtProc", "TrafficPermissions",
+)  # fmt: skip
 _KINDS = tuple(kind.lower() for kind in (*SECURITY_KINDS, "Sidecar", SERVICE_INTENTIONS, JWT_PROVIDER, *_CONSUL_KINDS))
 # Fields of the mesh settings, of config entries and of routes, in lower case and without underscores.
 _FIELDS = ("outboundtrafficpolicy", "mutualtlsmode", "meshdestinationsonly", "requestnormalization", "externalauth")
+_EXTENSIONS = ("builtin/ext-authz", "builtin/ext-proc", "builtin/lua", "builtin/wasm")  # each can deny a request
 _HARMLESS = ("spec.ingress", "spec.inboundConnectionPool")  # Sidecar fields that do not control access
 
 
@@ -28,11 +31,11 @@ def controls_access(value: object, source: str, fault: str) -> bool:
     could not be parsed.
     """
     if not isinstance(value, Mapping):
-        return _mentions(source, (_GROUP, *_KINDS, *_FIELDS))
+        return _mentions(source, (_GROUP, *_KINDS, *_FIELDS, *_EXTENSIONS))
     kind = str(value.get("kind", value.get("Kind", ""))).lower()
     if kind == "sidecar":
         return not fault.startswith(_HARMLESS)
-    return kind in _KINDS or _GROUP in str(value.get("apiVersion")) or _mentions(source, _FIELDS)
+    return kind in _KINDS or _GROUP in str(value.get("apiVersion")) or _mentions(source, (*_FIELDS, *_EXTENSIONS))
 
 
 @lru_cache(maxsize=1)  # one document can have a thousand faults

@@ -117,6 +117,11 @@ def config_entry_of(
     for path in _REFERENCES.get(kind, ()):
         *steps, field = path.split(".")
         for where, reference in _objects_at(body, steps, "spec"):
+            if kind == "TerminatingGateway" and reference.pop("secretRef", None):
+                raise ConfigError(
+                    f"{where}.secretRef: Mesh does not watch this Secret; remove the field, and keep the files of "
+                    "`caFile`, `certFile` and `keyFile`"
+                )
             _qualify(reference, field, name if field == "service" else "", home, where)
     return {"Kind": ENTRY_KINDS[kind], "Name": entry_name, **body}
 
