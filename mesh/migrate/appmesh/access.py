@@ -1,6 +1,6 @@
 """Access between nodes: backends as intentions and egress scopes, and listener TLS as PeerAuthentications."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from mesh.migrate.appmesh.names import Service, manifest_name
@@ -15,15 +15,15 @@ _AWS_HOSTS: Final = "*.amazonaws.com"
 class Callers:
     """The services that may call each node's service, and the TLS that they originate to external hosts."""
 
-    def __init__(self, report: Report) -> None:
-        self._report = report
+    def __init__(self, destinations: Mapping[Service, Sequence[Node]], report: Report) -> None:
+        self._destinations, self._report = destinations, report
         self._sources: dict[Service, set[str]] = {}
         self.origination: dict[Node, dict[int, Json | None]] = {}
 
     def allow(self, caller: Service, names: Sequence[str], targets: Iterable[Target], tls: Field, at: Field) -> None:
         """Allow a caller to reach these targets. `names` are those that its certificate probably had."""
         for target in targets:
-            if target.node is not None and self._admits(target.node, caller, names, at):
+            if target.node is not None and self._admits(target.service, caller, names, at):
                 with self._report.catching():
                     self._originate(target.node, tls)
                     self._sources.setdefault(target.service, set()).add(caller.catalog_name)
@@ -32,14 +32,12 @@ class Callers:
         """Return whether any caller is allowed."""
         return service in self._sources
 
-    def allow_name(
-        self, caller: Service, names: Sequence[str], service: Service, nodes: Sequence[Node], at: Field
-    ) -> None:
-        """Allow a caller to dial a virtual service, whose own `nodes` may not be among its routes' targets.
+    def allow_name(self, caller: Service, names: Sequence[str], service: Service, at: Field) -> None:
+        """Allow a caller to dial a virtual service, whose own nodes may not be among its routes' targets.
 
         A transparent proxy serves only the addresses of the services that intentions allow it to call.
         """
-        if not service.is_external and all(self._admits(one, caller, names, at) for one in nodes):
+        if not service.is_external and self._admits(service, caller, names, at):
             self._sources.setdefault(service, set()).add(caller.catalog_name)
 
     def add_intentions(self, service: Service, origin: Field) -> None:
@@ -51,7 +49,11 @@ class Callers:
         body = {"Kind": "service-intentions", "Name": name, "Sources": rules}
         self._report.add(body, origin, "The nodes and gateways whose backends lead to this service")
 
-    def _admits(self, node: Node, caller: Service, names: Sequence[str], at: Field) -> bool:
+    def _admits(self, service: Service, caller: Service, names: Sequence[str], at: Field) -> bool:
+        """Return whether all nodes of a service admit the caller. An intention cannot be limited to one of them."""
+        return all(self._node_admits(one, caller, names, at) for one in self._destinations.get(service, ()))
+
+    def _node_admits(self, node: Node, caller: Service, names: Sequence[str], at: Field) -> bool:
         """Return whether each list of subject alternative names has the caller, as a DNS name or a URI's last part."""
         lists = (one.client_names for one in node.listeners if one.client_names)
         if all(any(name.rpartition("/")[2].lower() in names for name in allowed) for allowed in lists):

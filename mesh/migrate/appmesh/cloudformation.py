@@ -21,6 +21,7 @@ class Template:
         self._document, self._parameters = document, parameters
         self._known: dict[tuple[str, str], Field] = {}
         self._depth = 0
+        self.parameter_names = set(document["Parameters"].members())  # declared, or looked up so far
 
     def prepare(self, field: Field, keys: Keys) -> Field:
         """Resolve a field of a `Spec`. The ARNs of certificates are not converted, so they need no value."""
@@ -128,6 +129,7 @@ class Template:
         return [one.strip() for one in value.split(",")] if kind.startswith(("List<", "CommaDelimited")) else value
 
     def _given(self, at: Field, name: str, what: str) -> str:
+        self.parameter_names.add(name)
         if name not in self._parameters:
             raise Unconvertible(at, f"{what} {name} has no value; pass -parameter {name}=VALUE")
         return self._parameters[name]

@@ -57,12 +57,12 @@ class _Converter:
         self._inventory, self._options, self._report = inventory, options, report
         self._nodes = list(nodes.values())
         self._reader = RouteReader(inventory, nodes, options, report)
-        self._callers = Callers(report)
         self._routings: dict[Resource, Routing] = {}
         self._destinations: dict[Service, list[Node]] = {}
         for node in self._nodes:
             if node.listeners:
                 self._destinations.setdefault(node.service, []).append(node)
+        self._callers = Callers(self._destinations, report)
 
     def run(self) -> bool:
         """Add all manifests. Return False if the restrictions of a node could not be converted."""
@@ -86,7 +86,24 @@ class _Converter:
                 "Mesh requires mTLS on this and every other listener; put a gateway in front of the services that "
                 "callers outside the mesh use, such as a load balancer",
             )
+        self._report_unused_flags()
         return True
+
+    def _report_unused_flags(self) -> None:
+        """Warn about each flag that names nothing in the input, because it may be misspelled."""
+        inventory, options = self._inventory, self._options
+        gateways, services = inventory.of_kind("virtualGateway"), inventory.of_kind("virtualService")
+        hosts = {one.host for one in self._nodes}
+        names = {*hosts, *(one.name for one in self._nodes), *(one.object_name or one.name for one in gateways)}
+        names |= {one.name.lower() for one in services} | self._reader.assumed_names
+        unused = [
+            *(f"-service {one}" for one in options.services if one not in names),
+            *(f"-external {one}" for one in options.external if one not in hosts),
+            *(f"-parameter {one}" for one in options.parameters if one not in inventory.parameter_names),
+        ]
+        for first in (*inventory.of_kind("virtualNode"), *services, *gateways)[:1]:
+            for flag in unused:
+                self._report.warn(first.origin, f"{flag} matches nothing in the input; check its spelling")
 
     def _add_services(self) -> None:
         first_of: dict[Service, Routing] = {}
@@ -222,8 +239,7 @@ class _Converter:
                 targets = (one for route in routing.routes for one in route.targets)
                 names = (node.host, node.name.lower(), node.service.name)
                 self._callers.allow(node.service, names, targets, tls, reference.field)
-                own = self._destinations.get(routing.service, ())
-                self._callers.allow_name(node.service, names, routing.service, own, reference.field)
+                self._callers.allow_name(node.service, names, routing.service, reference.field)
         return services
 
 

@@ -13,6 +13,7 @@ from mesh.resources.foreign import APP_MESH_GROUP, APP_MESH_KINDS
 from mesh.resources.kubernetes import skip_reason
 
 _PARENTS: Final = {"route": "virtualRouter", "gatewayRoute": "virtualGateway"}
+_NESTED_STACKS: Final = ("AWS::CloudFormation::Stack", "AWS::Serverless::Application")
 _TERRAFORM: Final = "aws_appmesh_"
 
 
@@ -66,6 +67,7 @@ class Inventory:
     def __init__(self, documents: Sequence[Field], options: Options, report: Report) -> None:
         self.is_complete = True
         self.namespace_labels: dict[str, Field] = {}
+        self.parameter_names: set[str] = set()
         self._options, self._report = options, report
         self._by_name: dict[tuple[str, str, str], Resource] = {}
         self._by_object: dict[tuple[str, str, str], Resource] = {}
@@ -94,7 +96,10 @@ class Inventory:
         if owner.version == "v1beta1" and kind == "virtualNode":
             name, _dot, qualifier = name.partition(".")
             namespace = qualifier or namespace
-            return Reference(given, name, namespace, self._by_object.get((kind, namespace, name)))
+            found = self._by_object.get((kind, namespace, name))
+            if found is None and not qualifier:  # the node's name in AWS is NAME-NAMESPACE
+                found = self._by_object.get((kind, namespace, name.removesuffix(f"-{namespace}")))
+            return Reference(given, name, namespace, found)
         return Reference(given, name, namespace, self._by_name.get((kind, "", name)))
 
     def _guarded(self, read: partial[None]) -> None:
@@ -115,21 +120,41 @@ class Inventory:
             if not skip_reason(value):
                 self._report.note(document["kind"], "skipped: it is not an App Mesh resource")
         elif "Resources" in value:
-            template = Template(document, self._options.parameters)
-            for logical_id, resource in document["Resources"].members().items():
-                if isinstance(resource.value, dict) and resource["Type"].text().startswith(TYPE_PREFIX):
-                    self._guarded(partial(self._stack_resource, template, logical_id, resource))
+            self._template(document)
         elif "terraform_version" in value:
             for kind, attributes in _terraform_resources(document):
                 self._guarded(partial(self._terraform_resource, kind, attributes))
         else:
             self._api_resource(document)
 
+    def _template(self, document: Field) -> None:
+        template = Template(document, self._options.parameters)
+        for logical_id, resource in document["Resources"].members().items():
+            kind = resource["Type"].text() if isinstance(resource.value, dict) else ""
+            if kind.startswith(TYPE_PREFIX):
+                self._guarded(partial(self._stack_resource, template, logical_id, resource))
+            elif kind in _NESTED_STACKS:
+                self._report.warn(resource, "a nested stack is not read; add its template if it has App Mesh resources")
+            elif logical_id == "Fn::Transform" or (logical_id.startswith("Fn::") and _holds_app_mesh(resource)):
+                self._report.error(
+                    resource,
+                    "a transform is not expanded; pass the TemplateBody of `aws cloudformation get-template "
+                    "--template-stage Processed`",
+                )
+                self.is_complete = False
+        self.parameter_names |= template.parameter_names
+
     def _api_resource(self, document: Field) -> None:
         """Read the output of `aws appmesh describe-*`, or the input of `create-*`, which has no envelope."""
         body = next((document[kind] for kind in APP_MESH_KINDS if document[kind]), document)
         kind = next((kind for kind in APP_MESH_KINDS if body[f"{kind}Name"]), "")
         if not kind or (kind == "mesh" and any(body["spec"][one] for one in ("listeners", "provider", "httpRoute"))):
+            if body["spec"]:
+                raise Unconvertible(
+                    document,
+                    "the document names no App Mesh resource; add the names that `aws appmesh create-*` got as flags, "
+                    "such as `virtualNodeName`",
+                )
             raise Unconvertible(
                 document,
                 "the document names no App Mesh resource; pass the output of `aws appmesh describe-*`, custom "
@@ -206,6 +231,10 @@ class Inventory:
             raise Unconvertible(
                 resource.origin, f"{resource.title} is also defined at {place.file}:{place.line}; keep only one"
             )
+
+
+def _holds_app_mesh(loop: Field) -> bool:
+    return TYPE_PREFIX in str(loop.value)
 
 
 def _kind(at: Field, given: str, *more: str) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from mesh.migrate.conversion import Field, Json, Unconvertible
+from mesh.resources.schema import Leaf, leaf_problem
 
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")
 _INT64: Final = 2**63
@@ -75,7 +76,7 @@ def _http_path(match: Field) -> Json:
     if match["prefix"]:
         raise Unconvertible(match["path"], "path and prefix are mutually exclusive")
     kind, value = one_of(match["path"], "exact", "regex")
-    return {kind: value.required().text()}
+    return _compared(kind, value.required())
 
 
 def _grpc_path(match: Field) -> Json:
@@ -93,7 +94,14 @@ def _string_match(match: Field) -> Json:
         if start >= end:
             raise Unconvertible(value, "the range is empty; its end must be greater than its start")
         return {"regex": range_pattern(start, end)}
-    return {"regex": f".*{escaped(value.text())}"} if kind == "suffix" else {kind: value.text()}
+    return {"regex": f".*{escaped(value.text())}"} if kind == "suffix" else _compared(kind, value)
+
+
+def _compared(kind: str, value: Field) -> Json:
+    """Return a comparison. An invalid regex must fail here, before an intention allows calls through its router."""
+    if kind == "regex" and (problem := leaf_problem(Leaf("regex"), value.text())):
+        raise Unconvertible(value, problem)
+    return {kind: value.text()}
 
 
 def range_pattern(start: int, end: int) -> str:

@@ -11,6 +11,7 @@ from mesh.migrate.conversion import Field, Json, Report, Unconvertible
 from mesh.resources.names import is_external_host
 
 _PUBLIC_DOMAINS: Final = (".com", ".net", ".org", ".io")
+_PRIVATE_DOMAINS: Final = (".local", ".internal")
 IP_PREFERENCE: Final = "ignored: sidecars connect to the address with which an instance is registered"
 
 
@@ -96,8 +97,8 @@ def has_access_log(spec: Field, report: Report) -> bool:
     """Return whether a node or a gateway writes an access log, and report its path and format."""
     file = spec["logging"]["accessLog"]["file"]
     if file:
-        settings = "path and the format" if file["format"] else "path"
-        report.note(file, f"the log is enabled, but its {settings} are set for the whole mesh, in `proxy-defaults`")
+        settings = "path and format are" if file["format"] else "path is"
+        report.note(file, f"the log is enabled, but its {settings} set for the whole mesh, in `proxy-defaults`")
     return bool(file)
 
 
@@ -115,10 +116,14 @@ def _identity(resource: Resource, options: Options, report: Report) -> tuple[str
             report.note(at["ipPreference"], IP_PREFERENCE)
         if at["responseType"]:
             report.note(at["responseType"], "ignored: sidecars balance over all instances or addresses")
-    if host in options.external or (is_dns and _seems_external(resource, host, options)):
+    may_be_external = is_dns and _may_be_external(resource, host, options)
+    is_likely = resource.version == "v1beta2" or host.endswith(_PUBLIC_DOMAINS)
+    if host in options.external or (may_be_external and is_likely):
         if host not in options.external:
             report.warn(at, f"{host} is treated as an external host; if it has a proxy, pass -service {host}=NAME")
         return host, Service(host, options.namespace, is_external=True)
+    if may_be_external and not host.endswith(_PRIVATE_DOMAINS):
+        report.warn(at, f"{host} is treated as a service of the mesh; if it has no proxy, pass -external {host}")
     is_load_balancer = host.endswith(".amazonaws.com") and host not in options.services
     service = service_named(name.lower() if is_load_balancer else host, resource.namespace, at, options, name)
     if host != service.name and not (resource.version and is_kubernetes_host(host, resource.namespace)):
@@ -126,8 +131,8 @@ def _identity(resource: Resource, options: Options, report: Report) -> tuple[str
     return host, service
 
 
-def _seems_external(resource: Resource, host: str, options: Options) -> bool:
-    """Guess whether a node has no proxy. Only the controller's `podSelector` states it."""
+def _may_be_external(resource: Resource, host: str, options: Options) -> bool:
+    """Return whether nothing shows that a node has a proxy. Only the controller's `podSelector` states it."""
     spec = resource.spec
     if not is_external_host(host) or is_kubernetes_host(host, resource.namespace):
         return False
@@ -136,7 +141,7 @@ def _seems_external(resource: Resource, host: str, options: Options) -> bool:
     if resource.version == "v1beta2":
         return not spec["podSelector"]
     has_proxy = spec["backends"].items() or spec["logging"] or any(one["tls"] for one in spec["listeners"].items())
-    return host.endswith(_PUBLIC_DOMAINS) and not has_proxy
+    return not has_proxy
 
 
 def _selector(

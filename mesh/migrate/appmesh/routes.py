@@ -78,6 +78,7 @@ class RouteReader:
     def __init__(self, inventory: Inventory, nodes: Mapping[Resource, Node], options: Options, report: Report) -> None:
         self._inventory, self._nodes, self._options, self._report = inventory, nodes, options, report
         self._external = {one.host: one.service for one in nodes.values() if one.service.is_external}
+        self.assumed_names: set[str] = set()
         self._routers: dict[Resource, tuple[Route, ...] | None] = {}
         self._routes: dict[str, list[Resource]] = {}
         for route in inventory.of_kind("route"):
@@ -106,6 +107,7 @@ class RouteReader:
 
     def assumed(self, reference: Reference) -> Target:
         """Return the service that a virtual node or a virtual service outside the input is assumed to be."""
+        self.assumed_names.add(reference.name.lower())
         service = service_named(reference.name.lower(), reference.namespace, reference.field, self._options)
         self._report.warn(
             reference.field,

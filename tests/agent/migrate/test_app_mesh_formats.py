@@ -107,10 +107,20 @@ def test_custom_resources_name_backends_by_object_arn_or_group(backends):
     assert found["Sidecar web"]["workloadSelector"] == {"labels": {"App_Name": "web"}}
 
 
-def test_a_v1beta1_service_holds_its_routes():
+def test_the_parts_of_a_template_that_are_not_read_are_reported():
+    nested = converted(node("web"), {"Resources": {"Inner": {"Type": "AWS::CloudFormation::Stack"}}})
+    assert any("nested stack" in one for one in reported(nested, "warning"))
+    loop = ["Name", ["a", "b"], {"Node${Name}": {"Type": "AWS::AppMesh::VirtualNode"}}]
+    output = converted(node("web"), {"Resources": {"Fn::ForEach::Nodes": loop}})
+    assert "not expanded" in reported(output)[0]
+    assert not output.manifests
+
+
+@pytest.mark.parametrize("name", ["v1", "v1.shop", "v1-shop"])
+def test_a_v1beta1_service_holds_its_routes(name):
     target = custom("VirtualNode", "v1", "v1beta1", serviceDiscovery={"dns": {"hostName": "api-v1.shop"}})
     policy = {"maxRetries": 2, "perRetryTimeoutMillis": 250, "httpRetryEvents": ["gateway-error"]}
-    http = {"action": {"weightedTargets": [{"virtualNodeName": "v1.shop", "weight": 1}]}, "retryPolicy": policy}
+    http = {"action": {"weightedTargets": [{"virtualNodeName": name, "weight": 1}]}, "retryPolicy": policy}
     service = custom("VirtualService", "api.shop.svc.cluster.local", "v1beta1", routes=[{"name": "r", "http": http}])
     (rule,) = manifests(converted(target, service))["VirtualService api"]["http"]
     assert rule["route"] == [{"destination": {"host": "api-v1"}}]

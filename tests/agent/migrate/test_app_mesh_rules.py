@@ -163,3 +163,28 @@ def test_a_gateway_whose_paths_cannot_be_combined_is_left_out():
     output = converted(node("a"), *inner, *gateway("front", gateway_route({"prefix": "/p/"}, "api")))
     assert ["cannot be combined" in one for one in reported(output)] == [True]
     assert ("Gateway front" in manifests(output), allowed(output, "a")) == (False, [])
+
+
+def test_a_caller_must_pass_the_name_lists_of_all_nodes_that_are_one_service():
+    def version(name, **listener):
+        found = {"namespaceName": "shop.local", "serviceName": "db", "attributes": [{"key": "version", "value": name}]}
+        return node(name, listener=listener, serviceDiscovery={"awsCloudMap": found})
+
+    tls = {"mode": "STRICT", "validation": {"subjectAlternativeNames": {"match": {"exact": ["admin.shop.local"]}}}}
+    callers = node("web", "api"), node("admin", "api")
+    output = converted(*callers, version("open"), version("guarded", tls=tls), provided("api", by="open"))
+    assert allowed(output, "db") == ["admin"]
+
+
+def test_no_intention_allows_calls_through_a_router_with_an_invalid_regex():
+    output = converted(node("web", "api"), node("api"), *routed("api", route({"path": {"regex": "/(open"}}, api=1)))
+    assert reported(output)
+    assert allowed(output, "api") == []
+
+
+def test_a_node_that_may_be_external_and_unused_flags_are_reported():
+    other = node("docs", serviceDiscovery={"dns": {"hostname": "docs.example.dev"}})
+    flags = {"services": {"web": "front", "wbe": "front"}, "external": ["docs.example"], "parameters": {"Zone": "a"}}
+    warnings = "\n".join(reported(converted(node("web"), other, **flags), "warning"))
+    assert re.findall(r"pass -external (\S+)", warnings) == ["docs.example.dev"]
+    assert re.findall(r"-\w+ (\S+) matches nothing", warnings) == ["wbe", "docs.example", "Zone"]
