@@ -13,7 +13,7 @@ from mesh.migrate.linkerd.authorization import AUDIT, callers, write_policy
 from mesh.migrate.linkerd.inputs import Inputs, Resource
 from mesh.migrate.linkerd.servers import UNKNOWN_PORT, Server
 from mesh.migrate.linkerd.settings import ACCESS_POLICIES
-from mesh.migrate.linkerd.workloads import DEFAULT_POLICY, REQUIRE_IDENTITY, Cluster, Labels, Workload
+from mesh.migrate.linkerd.workloads import DEFAULT_POLICY, REQUIRE_IDENTITY, Cluster, Labels, Workload, selectable
 
 _OPEN: Final = "all-unauthenticated"
 _NAME: Final = "default-inbound"
@@ -36,9 +36,13 @@ def _convert_namespace(inputs: Inputs, cluster: Cluster, source: Resource, serve
     annotation = source.annotations.get(DEFAULT_POLICY) if source.kind == "Namespace" else None
     default = _policy(inputs, annotation, inputs.settings.default_policy)
     policies = {one: _workload_policy(inputs, one, default) for one in cluster.workloads.get(namespace, ())}
-    if servers and not default:
-        reason = f"in {namespace}, pods with a Server deny calls to their other ports; pass -default-inbound-policy"
+    if not default and (servers or "" in policies.values()):
+        effect = "pods with a Server deny calls to their other ports, and other pods" if servers else "pods"
+        reason = f"in {namespace}, {effect} get no default policy, whatever Linkerd's is; pass -default-inbound-policy"
         report.warn(source.document["metadata"]["name"], reason)
+    elif default not in ("", "deny") and source.kind != "Namespace":
+        reason = f"the Namespace {namespace} is not in the input, so {default} applies even if its annotation differs"
+        report.warn(source.document["metadata"]["name"], f"{reason}; add the Namespace")
     if inputs.is_damaged:
         write_policy(inputs, source, _NAME, {}, [])
         return
@@ -57,8 +61,11 @@ def _convert_namespace(inputs: Inputs, cluster: Cluster, source: Resource, serve
             report.warn(source.document["metadata"]["name"], reason)
     for workload, policy in policies.items():
         labels = cluster.selector_of(workload)
+        if _narrower_ports(servers, labels):
+            labels = selectable(workload.labels)
         alike = cluster.with_labels(namespace, labels)
         ports_here = {port for one in alike for server in servers for port in server.ports_of(one.labels, one.ports)}
+        ports_here |= _narrower_ports(servers, labels)
         if not policy or (is_shared and policy == default and (policy == "deny" or ports_here == taken)):
             continue
         if UNKNOWN_PORT in ports_here or not all(_is_within(policy, policies[one]) for one in alike):
@@ -67,6 +74,12 @@ def _convert_namespace(inputs: Inputs, cluster: Cluster, source: Resource, serve
             _write(inputs, workload.resource, f"{_NAME}-{workload.resource.name}", labels, "deny", ())
         else:
             _write(inputs, workload.resource, f"{_NAME}-{workload.resource.name}", labels, policy, ports_here)
+
+
+def _narrower_ports(servers: Sequence[Server], labels: Labels) -> set[int]:
+    """Return the ports of Servers for some of the pods with these labels. Those pods may not be in the input."""
+    scopes = (scope for server in servers for scope in server.scopes)
+    return {one.port for one in scopes if one.port != UNKNOWN_PORT and labels.items() < one.labels.items()}
 
 
 def _is_within(policy: str, other: str) -> bool:

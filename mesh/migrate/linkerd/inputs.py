@@ -12,7 +12,10 @@ from mesh.model.duration import parse_duration_ns
 
 POLICY_GROUP: Final = "policy.linkerd.io"
 GATEWAY_GROUP: Final = "gateway.networking.k8s.io"
-WORKLOAD_KINDS: Final = ("Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob", "Pod", "Rollout")
+WORKLOAD_KINDS: Final = (
+    "Deployment", "StatefulSet", "DaemonSet", "ReplicaSet", "Job", "CronJob", "Pod", "Rollout",
+    "ReplicationController", "DeploymentConfig",
+)  # fmt: skip
 ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute", "TCPRoute", "TLSRoute")
 
 _KINDS: Final = {
@@ -23,8 +26,9 @@ _KINDS: Final = {
     "linkerd.io": ("ServiceProfile",),
     "split.smi-spec.io": ("TrafficSplit",),
     GATEWAY_GROUP: ROUTE_KINDS,
-    "": ("Service", "Namespace", "Pod"),
+    "": ("Service", "Namespace", "Pod", "ReplicationController"),
     "apps": WORKLOAD_KINDS,
+    "apps.openshift.io": ("DeploymentConfig",),
     "batch": WORKLOAD_KINDS,
     "argoproj.io": ("Rollout",),
 }  # fmt: skip

@@ -100,7 +100,7 @@ def _convert(inputs: Inputs, route: Resource, parent: Field, service: Service | 
     """Write a route for one parent, and return the backends in use. A rule without any goes to the parent."""
     parent["group"].choice("", "core")
     own = {"name": parent["name"].text(), "namespace": parent["namespace"].text() or None}
-    own_port = {"port": parent["port"].integer(least=1, most=65535) or None}
+    own_port = {"port": parent["port"].integer(most=65535) or None}  # Linkerd reads 0 as every port
     section = parent["sectionName"].text() or None
     for unknown in parent.unread():
         raise Unconvertible(unknown, "unknown field; a parent has group, kind, name, namespace, port and sectionName")

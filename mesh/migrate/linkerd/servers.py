@@ -65,7 +65,8 @@ def read_servers(inputs: Inputs, cluster: Cluster) -> dict[Resource, Server]:
         server = Server(resource)
         try:
             _read(server, inputs, cluster)
-            _require_no_overlap(server, [one for one in servers if one.namespace == resource.namespace], servers)
+            older = [one for one in servers.values() if one.resource.namespace == resource.namespace]
+            _require_no_overlap(server, older, cluster)
         except Unconvertible as error:
             inputs.report.error(error.field, str(error))
             server.is_closed = True
@@ -123,11 +124,12 @@ def _resolve(server: Server, inputs: Inputs, cluster: Cluster) -> None:
                 server.scopes.append(Scope(labels, number))
 
 
-def _require_no_overlap(server: Server, older: list[Resource], servers: dict[Resource, Server]) -> None:
+def _require_no_overlap(server: Server, older: list[Server], cluster: Cluster) -> None:
     """Raise Unconvertible if an older Server has the same port of the same pods. Their rules would add up."""
-    for resource in older:
-        for mine in (one for one in server.scopes if one.port != UNKNOWN_PORT):
-            others = (one.labels.items() for one in servers[resource].scopes if one.port == mine.port)
-            if any(labels <= mine.labels.items() or labels >= mine.labels.items() for labels in others):
-                reason = f"the Server {resource.name} selects the same port of the same pods; remove one of the two"
-                raise Unconvertible(server.resource.spec["port"], reason)
+    for mine in (one for one in server.scopes if one.port != UNKNOWN_PORT):
+        pods = [mine.labels, *(one.labels for one in cluster.with_labels(server.resource.namespace, mine.labels))]
+        for other in older:
+            for labels in (one.labels.items() for one in other.scopes if one.port == mine.port):
+                if labels >= mine.labels.items() or any(labels <= one.items() for one in pods):
+                    reason = f"the Server {other.resource.name} selects the same port of the same pods"
+                    raise Unconvertible(server.resource.spec["port"], f"{reason}; remove one of the two")

@@ -20,6 +20,8 @@ ALTERNATIVES_MAX: Final = 64  # policies for one selector
 # Mesh sets these labels of an instance itself, so a selector on them would not test the pod's.
 _OWN_LABELS: Final = frozenset(instance_labels("namespace", "account", "pod", {})[0])
 
+_GENERATED_BY: Final = {"ReplicaSet": ("Deployment", "Rollout"), "Job": ("CronJob",)}  # named OWNER-SUFFIX
+
 
 class Requirement(NamedTuple):
     """One condition of a label selector."""
@@ -107,14 +109,18 @@ class Cluster:
     def __init__(self, inputs: Inputs) -> None:
         self.workloads: dict[str, list[Workload]] = {}
         self.services: dict[tuple[str, str], Service] = {}
+        given = {(one.kind, one.namespace, one.name) for one in inputs.of(*WORKLOAD_KINDS)}
         for one in inputs.of(*WORKLOAD_KINDS):
             with inputs.essential():
                 # The pods of a ReplicaSet or a Job have labels that change with each rollout.
-                owners = [owner["kind"].text() for owner in one.document["metadata"]["ownerReferences"].items()]
-                if any(owner in WORKLOAD_KINDS for owner in owners):
-                    inputs.report.note(one.document["kind"], f"skipped: its {owners[0]} describes these pods")
-                else:
-                    self.workloads.setdefault(one.namespace, []).append(_workload(one))
+                owners = list(_owners(one))
+                if owner := next((each[0] for each in owners if each in given), ""):
+                    inputs.report.note(one.document["kind"], f"skipped: its {owner} describes these pods")
+                    continue
+                if owners:
+                    reason = f"its {owners[0][0]} is not in the input, so a policy may miss later pods; add the owner"
+                    inputs.report.warn(one.document["kind"], reason)
+                self.workloads.setdefault(one.namespace, []).append(_workload(one))
         for one in inputs.of("Service"):
             with inputs.report.catching():
                 service = Service(one, text_map(one.spec["selector"]), tuple(_service_ports(one)))
@@ -127,13 +133,26 @@ class Cluster:
     def selector_of(self, workload: Workload) -> Labels:
         """Return labels that select the workload, and as few others as possible."""
         is_alone = self.with_labels(workload.resource.namespace, workload.match_labels) == [workload]
-        labels = workload.match_labels if workload.match_labels and is_alone else workload.labels
-        return {key: value for key, value in labels.items() if key not in _OWN_LABELS}
+        return selectable(workload.match_labels if workload.match_labels and is_alone else workload.labels)
+
+
+def selectable(labels: Labels) -> Labels:
+    """Return the labels of a pod that a policy can select."""
+    return {key: value for key, value in labels.items() if key not in _OWN_LABELS}
 
 
 def read_port(given: Field) -> int | str:
     """Return the number or the name of a port."""
     return given.integer(least=1, most=65535) if given.required().text().lstrip("-").isdigit() else given.text()
+
+
+def _owners(resource: Resource) -> Iterator[tuple[str, str, str]]:
+    """Yield the kind, namespace and name of each workload that may own a resource, directly or through another."""
+    for owner in resource.document["metadata"]["ownerReferences"].items():
+        kind, name = owner["kind"].text(), owner["name"].text()
+        if kind in WORKLOAD_KINDS:
+            yield kind, resource.namespace, name
+        yield from ((one, resource.namespace, name.rpartition("-")[0]) for one in _GENERATED_BY.get(kind, ()))
 
 
 def _workload(resource: Resource) -> Workload:

@@ -228,3 +228,36 @@ def test_random_routes_allow_what_linkerd_allows_and_never_more(is_expressible):
                 expected = bool(ranked) and -max(ranked)[1] in numbers
                 actual = allows(caller, path, method, [(b"x-a", header.encode())] if header else [], host)
                 assert actual == expected if is_expressible else actual <= expected, (seed, caller, request)
+
+
+def test_servers_with_unrelated_selectors_cannot_share_a_workloads_port():
+    wide = server("wide", podSelector={"matchLabels": {"tier": "back"}}, accessPolicy="all-authenticated")
+    output = converted(server(), wide, deployment("api", tier="back"))
+    assert "the same port of the same pods" in losses(output, "error")["spec.port"]
+    assert not sidecar(output, tier="back")("web")
+
+
+def test_a_workloads_default_policy_does_not_open_the_server_of_pods_outside_the_input():
+    admin = server(podSelector={"matchLabels": {"app": "api", "role": "admin"}})
+    assert not sidecar(converted(admin, deployment("api"), **OPEN), role="admin")("web")
+    output = converted(admin, deployment("api", role="public"), **OPEN)
+    assert [sidecar(output, role=one)("web") for one in ("admin", "public")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"kind": "ReplicaSet"},
+        {"kind": "ReplicationController", "apiVersion": "v1"},
+        {"kind": "DeploymentConfig", "apiVersion": "apps.openshift.io/v1"},
+    ],
+)
+def test_the_default_policy_of_a_workload_applies_if_its_owner_is_not_in_the_input(changes):
+    workload = deployment("api", annotations={DEFAULT_POLICY: "deny"}) | changes
+    workload["metadata"]["ownerReferences"] = [{"kind": "Deployment", "name": "absent"}]
+    assert not sidecar(converted(workload, **OPEN))("web")
+
+
+def test_an_unknown_default_policy_is_reported():
+    assert "no default policy" in losses(converted(deployment("api")), "warning")["metadata.name"]
+    assert "add the Namespace" in losses(converted(deployment("api"), **OPEN), "warning")["metadata.name"]

@@ -129,3 +129,10 @@ def test_the_command_prints_manifests_only_without_errors():
     assert ":1: error: spec.port" in failed.stderr
     assert yaml.safe_load(passed.stdout)["spec"]["rules"][0]["to"] == [{"operation": {"ports": ["8080"]}}]
     assert "-port: 'http'" in run("-port", "http").stderr
+
+
+def test_the_parent_port_0_stands_for_every_port():
+    given = route("all", "[{}]", "Service api")
+    without = converted(given)
+    given["spec"]["parentRefs"][0]["port"] = 0
+    assert converted(given) == without
