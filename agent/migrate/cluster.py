@@ -1,5 +1,6 @@
 """A blocking client for the HTTP API of either side of a migration. Threads may share it."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, TypeVar
@@ -13,6 +14,7 @@ T = TypeVar("T")
 Params = Mapping[str, str | int]
 
 _ERROR_CHARS_MAX: Final = 1000
+_QUERY_ID: Final = re.compile(r"^(/v1/query/.{8}).+")  # a credential, so messages have only its start
 
 
 class ApiError(MeshError):
@@ -29,15 +31,18 @@ class Cluster:
 
     Its methods raise Unreachable without a response, ApiError for an error response, and PermissionDenied for a
     response that ACLs have filtered. A partial result is therefore never taken for a complete one.
+
+    Every read is consistent. In the default mode, a Consul server that has restarted responds with a part of its data
+    while it replays its log, and an agent with `discovery_max_stale` asks any follower.
     """
 
     def __init__(self, name: str, http: httpx.Client, defaults: Params | None = None) -> None:
         self.name = name
         self._http = http
-        self._defaults = defaults or {}
+        self._defaults = {key: value for key, value in (defaults or {}).items() if key != "stale"}
 
     def __str__(self) -> str:
-        return f"{self.name} at {self._http.base_url}"
+        return f"{self.name} at {self._http.base_url.copy_with(userinfo=b'')}"
 
     def call(
         self, method: str, path: str, body: object = None, params: Params | None = None, *, accept: Sequence[int] = ()
@@ -64,16 +69,18 @@ class Cluster:
     ) -> Iterator[httpx.Response]:
         """Send a request like `call`, and yield the response before its body is read."""
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
+        params = {**self._defaults, **({"consistent": ""} if method == "GET" else {}), **(params or {})}
+        shown = _QUERY_ID.sub(r"\1...", path)
         try:
-            with self._http.stream(method, path, params={**self._defaults, **(params or {})}, content=content) as reply:
+            with self._http.stream(method, path, params=params, content=content) as reply:
                 if not reply.is_success and reply.status_code not in accept:
                     reply.read()
                     text = reply.text.strip()[:_ERROR_CHARS_MAX]
-                    message = f"{self} responded to {method} {path} with {reply.status_code}: {text}"
+                    message = f"{self} responded to {method} {shown} with {reply.status_code}: {text}"
                     raise ApiError(message, reply.status_code, text)
                 if reply.headers.get("X-Consul-Results-Filtered-By-ACLs") == "true":
-                    raise PermissionDenied(f"the ACL token for {self} may read only a part of {path}")
+                    raise PermissionDenied(f"the ACL token for {self} may read only a part of {shown}")
                 yield reply
         except httpx.HTTPError as error:
             reason = "timed out" if isinstance(error, httpx.TimeoutException) else str(error) or type(error).__name__
-            raise Unreachable(f"cannot reach {self} ({method} {path}): {reason}") from error
+            raise Unreachable(f"cannot reach {self} ({method} {shown}): {reason}") from error

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from agent.migrate.archive import open_snapshot
 from agent.migrate.cluster import Cluster
-from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable
+from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable, require_same_permissions
 from agent.migrate.spool import Spool, open_spool
 from agent.migrate.target import write_items
 from mesh.errors import MeshError, Refused
-from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result
+from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown_name
 from mesh.migrate.consul.objects import dependencies
 from mesh.migrate.consul.report import LABELS, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
@@ -44,10 +44,11 @@ class Report:
 
 
 class _Origin(NamedTuple):
-    """Facts about the source cluster. `denies` is None if its default policy is unknown."""
+    """Facts about the source cluster. A default policy is "allow" or "deny", or "" if it is unknown."""
 
     datacenter: str
-    denies: bool | None
+    acl_default: str
+    intention_default: str
     tenants: list[str]
 
 
@@ -113,16 +114,19 @@ class Import:
             with open_snapshot(self._source) as records:
                 self._take(spool, reader.items(records))
             self.report.left_out, spool.has_dead_links = reader.left_out, True
-            return _Origin(reader.datacenter, None, [])
+            return _Origin(reader.datacenter, "", "", [])
         consul = self._source
-        require_readable(consul)
+        permissions = require_readable(consul)
         for kind in spool.kinds:
             self._take(spool, read_items(consul, kind))
+        require_same_permissions(consul, permissions, require_readable(consul))
         agent = consul.get("/v1/agent/self", Body)
         debug = agent.get("DebugConfig") or {}
         default = (debug.get("ACLResolverSettings") or debug).get("ACLDefaultPolicy")
-        denies = bool(debug.get("ACLsEnabled")) and default == "deny"
-        return _Origin(str((agent.get("Config") or {}).get("Datacenter", "")), denies, other_tenants(consul))
+        acl_default = "deny" if debug.get("ACLsEnabled") and default == "deny" else "allow"
+        datacenter = str((agent.get("Config") or {}).get("Datacenter", ""))
+        intention_default = str(debug.get("DefaultIntentionPolicy") or acl_default)
+        return _Origin(datacenter, acl_default, intention_default, other_tenants(consul))
 
     def _check(self, spool: Spool, origin: _Origin) -> None:
         """Raise Refused if the import would be incomplete for a reason that is known now. Record the warnings."""
@@ -145,14 +149,12 @@ class Import:
                 f"Consul's datacenter is {origin.datacenter} and Mesh's is {datacenter}. Policies, identities and "
                 "config entries that name a datacenter are imported unchanged"
             )
-        if origin.denies or (origin.denies is None and has_acls):
-            consul = "Consul denies it" if origin.denies else "a snapshot does not contain Consul's default policy"
-            if (mode["Mode"], mode["DefaultPolicy"]) != ("deny", "deny"):
-                warnings.append(f"Mesh allows a request that no ACL rule covers, and {consul}; see `mesh acl mode`")
-            if agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
-                warnings.append(
-                    f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy"
-                )
+        consul = "Consul denies it" if origin.acl_default else "a snapshot does not contain Consul's default policy"
+        may_deny = {"deny", ""} if has_acls else {"deny"}
+        if origin.acl_default in may_deny and (mode["Mode"], mode["DefaultPolicy"]) != ("deny", "deny"):
+            warnings.append(f"Mesh allows a request that no ACL rule covers, and {consul}; see `mesh acl mode`")
+        if origin.intention_default in may_deny and agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
+            warnings.append(f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy")
 
     def _compare(self, spool: Spool) -> None:
         tally = Tally()
@@ -209,14 +211,12 @@ def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:
 
 
 def _shown(spool: Spool, kind: Kind, name: str) -> str:
-    known = spool.names.get((kind, name))
-    if kind == "query":  # its ID is a credential, with which anyone can use the query's token
-        name = f"{name[:8]}..."
+    known, name = spool.names.get((kind, name)), shown_name(kind, name)
     return f"{known} ({name})" if known else name
 
 
 def failure_text(error: MeshError | OSError) -> str:
-    """Return the message for an error of `Import.run`."""
+    """Return the message for an error of `Import.run` or of a mirror's stream."""
     if isinstance(error, OSError):
         return f"cannot use a temporary file: {error.strerror or error}; set TMPDIR to a directory with free space"
     return str(error).removesuffix(".")

@@ -20,10 +20,14 @@ from mesh.model.config_entry import SERVICE_INTENTIONS
 from mesh.state.validation import CONFIG_KINDS
 
 IsWanted = Callable[[str, int], bool]
+Permissions = tuple[int, ...]
+"""The ModifyIndex of a token and of its roles and policies. It differs after any change to the token's permissions."""
 
 ACLS_DISABLED: Final = 401
 _BLOCK_CHARS: Final = 1 << 18
 _DENY: Final = re.compile(r'[=:]\s*"deny"', re.IGNORECASE)
+_ENTERPRISE_KINDS: Final = frozenset(("sameness-group", "control-plane-request-limit", "rate-limit"))
+_ALIVE: Final = 1  # the status of a member
 _LISTS: Final[Mapping[Kind, str]] = {
     "policy": "policies",
     "role": "roles",
@@ -33,14 +37,16 @@ _LISTS: Final[Mapping[Kind, str]] = {
 }
 
 
-def require_readable(cluster: Cluster) -> None:
+def require_readable(cluster: Cluster) -> Permissions:
     """Raise PermissionDenied unless the client's token may read everything, including secrets.
 
     Old versions of Consul filter results without saying so, so only the token's policies can show this.
     """
     response = cluster.call("GET", "/v1/acl/token/self", accept=(ACLS_DISABLED, 403))
     if response.status_code == ACLS_DISABLED:
-        return
+        if cluster.name == "Consul":
+            _require_servers_without_acls(cluster)
+        return ()
     flag = "-consul-token" if cluster.name == "Consul" else "-token"
     needed = f"pass a token with the policy global-management in {flag} or {flag}-file"
     if not response.is_success:
@@ -55,10 +61,28 @@ def require_readable(cluster: Cluster) -> None:
     policies = {link["ID"] for holder in (token, *roles) for link in holder.get("Policies") or ()}
     if GLOBAL_MANAGEMENT not in policies:
         raise PermissionDenied(f"the ACL token for {cluster} may not read all data and secrets; {needed}")
-    for policy_id in sorted(policies.difference(BUILTIN_POLICIES)):
-        policy = cluster.get(f"/v1/acl/policy/{policy_id}", Body)
+    others = [cluster.get(f"/v1/acl/policy/{one}", Body) for one in sorted(policies.difference(BUILTIN_POLICIES))]
+    for policy in others:
         if _DENY.search(policy["Rules"]):
             raise PermissionDenied(f"the policy {policy['Name']} hides data from the ACL token for {cluster}; {needed}")
+    return tuple(one.get("ModifyIndex", 0) for one in (token, *roles, *others))
+
+
+def require_same_permissions(cluster: Cluster, before: Permissions, after: Permissions) -> None:
+    """Raise PermissionDenied if a token changed between two checks, because a read in between may be filtered."""
+    if before != after:
+        raise PermissionDenied(f"the ACL token for {cluster} changed during a read, whose result may be incomplete")
+
+
+def _require_servers_without_acls(consul: Cluster) -> None:
+    """Raise PermissionDenied if only the agent has ACLs off. It then lists no ACLs, and the servers still filter."""
+    members = consul.get("/v1/agent/members", list[Body])
+    tags = (member.get("Tags") or {} for member in members if member.get("Status") == _ALIVE)
+    if {one.get("acls", "0") for one in tags if one.get("role") == "consul"} != {"0"}:
+        raise PermissionDenied(
+            f"{consul} has ACLs off, but its servers have them on or are unreachable; pass the address of a server in "
+            "-consul-http-addr"
+        )
 
 
 def read_items(cluster: Cluster, kind: Kind, is_wanted: IsWanted = lambda _name, _index: True) -> Iterator[Item]:
@@ -81,7 +105,8 @@ def read_entries(cluster: Cluster, kind: str) -> Iterator[Item]:
     try:
         yield from (objects.entry_item(kind, fields) for fields in _listed(cluster, f"/v1/config/{kind}"))
     except ApiError as error:
-        if "invalid config entry kind" not in error.body and "enterprise" not in error.body.lower():
+        needs_enterprise = kind in _ENTERPRISE_KINDS and "enterprise" in error.body.lower()
+        if "invalid config entry kind" not in error.body and not needs_enterprise:
             raise
         if kind == SERVICE_INTENTIONS:
             response = cluster.call("GET", "/v1/connect/intentions")
@@ -163,7 +188,7 @@ def _keys(cluster: Cluster) -> Iterator[Item]:
 
 
 def _entries(cluster: Cluster) -> Iterator[Item]:
-    for kind in sorted(CONFIG_KINDS - {objects.DERIVED_ENTRY}):
+    for kind in sorted((CONFIG_KINDS | _ENTERPRISE_KINDS) - {objects.DERIVED_ENTRY}):
         yield from read_entries(cluster, kind)
 
 

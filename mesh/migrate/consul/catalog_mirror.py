@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from mesh.errors import ProtocolError
 from mesh.migrate.consul.items import MIRROR_SOURCE_META
+from mesh.migrate.consul.objects import SYNTHETIC_META
 from mesh.model.check import SERF_HEALTH_ID
 from mesh.model.reserved import is_server_service
 from mesh.names import fold
@@ -21,7 +22,7 @@ Side = Literal["consul", "mesh"]
 
 SIDECAR: Final = "connect-proxy"
 _CHECK_PREFIX: Final = "mirror:"
-_KUBERNETES_SYNC: Final = "kubernetes-sync"  # in the metadata of the controller's nodes
+_KUBERNETES_META: Final = frozenset(("kubernetes-sync", SYNTHETIC_META))  # of Mesh's controller, and of consul-k8s
 _OWN_VIRTUAL_IP: Final = "consul-virtual"  # each cluster assigns its own
 _OWN_META_PREFIXES: Final = ("consul-", "external-")  # reserved, or an instruction to an external monitor
 
@@ -39,8 +40,15 @@ class Connect(msgspec.Struct, frozen=True, rename="pascal"):
     native: bool = False
 
 
+class Port(msgspec.Struct, frozen=True, rename="pascal"):
+    """One of the named ports of a service."""
+
+    port: int = 0
+    default: bool = False
+
+
 class Service(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
-    """An instance, with only the fields that every version of Consul accepts."""
+    """An instance. A copy has no `ports`, and so only the fields that every version of Consul accepts."""
 
     id: str = msgspec.field(name="ID")
     service: str
@@ -50,6 +58,7 @@ class Service(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
     tagged_addresses: dict[str, Any] | None = None
     meta: dict[str, str] | None = None
     port: int = 0
+    ports: list[Port] | None = None
     weights: dict[str, int] | None = None
     proxy: Proxy | None = None
     connect: Connect | None = None
@@ -134,14 +143,16 @@ def copy_name(node: str, side: Side) -> str:
 
 
 def hosts_in(catalog: Sequence[Node]) -> list[Node]:
-    """Return the nodes on which a cluster runs services: those with an agent, and those of Mesh's Kubernetes sync.
+    """Return the nodes on which a cluster runs services: those with an agent, and those of a Kubernetes controller.
 
     Other external nodes do not move. They are copied from Consul under their own names, as keys are.
     """
     return [
         node
         for node in catalog
-        if not node.copied_from and (node.agent_status or _KUBERNETES_SYNC in (node.meta or {})) and node.workloads
+        if not node.copied_from
+        and (node.agent_status or _KUBERNETES_META.intersection(node.meta or ()))
+        and node.workloads
     ]
 
 
@@ -202,6 +213,8 @@ def _comparable(service: Service) -> Service:
     addresses = {tag: one for tag, one in (service.tagged_addresses or {}).items() if tag != _OWN_VIRTUAL_IP}
     return replace(
         service,
+        port=service.port or next((one.port for one in service.ports or () if one.default), 0),
+        ports=None,
         tags=service.tags or None,
         tagged_addresses=addresses or None,
         meta=service.meta or None,

@@ -44,3 +44,8 @@ class Result(NamedTuple):
     name: str
     outcome: Outcome
     reason: str = ""
+
+
+def shown_name(kind: Kind, name: str) -> str:
+    """Return an item's name for output. A query's ID is shortened, because anyone who has it can use its token."""
+    return f"{name[:8]}..." if kind == "query" else name

@@ -3,7 +3,7 @@
 Fields that Consul derives are dropped. All others stay, so that Mesh's API rejects an unknown one by name.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -16,12 +16,16 @@ from mesh.state.validation import SINGLETON_NAMES
 
 ENTERPRISE: Final = "it is in a namespace or admin partition of Consul Enterprise"
 AGENT_CHECK: Final = "serfHealth"
+SYNTHETIC_META: Final = "synthetic-node"  # marks the nodes on which consul-k8s registers pods
 DERIVED_ENTRY: Final = "bound-api-gateway"
 
-_TENANCY: Final = ("Namespace", "Partition", "DestinationNamespace", "DestinationPartition")
+_AGENT_META: Final = "consul-network-segment"  # a new agent has this before the leader adds its AGENT_CHECK
+_ALL_NAMESPACES: Final = "it applies to every namespace; add its sources to the entry `*` of the default namespace"
+_TENANCY: Final = ("Namespace", "Partition", "DestinationNamespace", "DestinationPartition", "AuthMethodNamespace")
 _DERIVED: Final = frozenset(
     ("CreateIndex", "ModifyIndex", "Hash", "ContentHash", "Precedence", "LocallyRegisteredAsSidecar", "OutputMaxSize",
-     "LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime", "ExpirationTTL", "Legacy", "Syntax")
+     "LegacyID", "LegacyMeta", "LegacyCreateTime", "LegacyUpdateTime", "ExpirationTTL", "Legacy", "Syntax",
+     "UseSNI")  # Mesh always sends SNI when it fetches a JWKS
 )  # fmt: skip
 # Maps whose keys or zero values are the user's.
 _VERBATIM: Final = frozenset(
@@ -56,10 +60,13 @@ def acl_item(kind: Kind, fields: Body) -> Item:
     for name in ("Policies", "Roles"):
         if name in body:
             body[name] = [{"ID": link["ID"]} for link in body[name]]
+    if "BindVars" in body:  # the API has `name`, and a snapshot `Name`
+        body["BindVars"] = {name.capitalize(): value for name, value in body["BindVars"].items()}
     if kind == "token":
         if body.pop("Type", "") == "management" and "Policies" not in body:
             body["Policies"] = [{"ID": GLOBAL_MANAGEMENT}]
-        if body.get("Rules") or not body.get("AccessorID"):
+        # A listing has the flag `Legacy` instead of the rules.
+        if body.get("Rules") or fields.get("Legacy") or not body.get("AccessorID"):
             problem = "it is a legacy token; convert it in Consul with `consul acl token update -upgrade-legacy`"
     return _item(kind, name_of(kind, fields), body, fields, problem=problem)
 
@@ -73,6 +80,10 @@ def query_item(fields: Body) -> Item:
 def entry_item(kind: str, fields: Body) -> Item:
     """Convert a config entry. Zero values stay, because some differ from an absent field."""
     name = fields.get("Name") or SINGLETON_NAMES.get(kind, "")
+    if kind == SERVICE_INTENTIONS:
+        if fields.get("Namespace") == "*" and not _tenant({**fields, "Namespace": ""}):
+            return _item("entry", f"{kind}/*/{name}", {}, {}, problem=_ALL_NAMESPACES)
+        fields = {**fields, "Sources": _in_one_namespace(fields.get("Sources") or ())}
     body = {**_cleaned(fields, keeps_zeros=True), "Kind": kind, "Name": name}
     body.pop("Status", None)
     item = _item("entry", f"{kind}/{name}", body, fields)
@@ -92,11 +103,30 @@ def intention_items(intentions: Iterable[Body], index: int) -> Iterator[Item]:
             "Description": one.get("Description"),
             "LegacyMeta": one.get("Meta"),
         }
-        grouped.setdefault((one.get("DestinationNS") or "", one["DestinationName"]), []).append(source)
+        grouped.setdefault((one.get("DestinationNS") or "default", one["DestinationName"]), []).append(source)
+    # The destination `*/*` has the lowest precedence, so its sources apply only where `default/*` has no match.
+    if widest := grouped.pop(("*", "*"), None):
+        sources = grouped.setdefault(("default", "*"), [])
+        taken = {source["Name"] for source in sources if source["Namespace"] in (None, "", "default", "*")}
+        sources += [source for source in widest if taken.isdisjoint((source["Name"], "*"))]
     for (namespace, name), sources in sorted(grouped.items()):
         sources.sort(key=lambda source: str(source["Name"]))
         fields = {"Name": name, "Namespace": namespace, "Sources": sources, "ModifyIndex": index}
         yield entry_item(SERVICE_INTENTIONS, fields)
+
+
+def _in_one_namespace(sources: Sequence[Body]) -> list[Body]:
+    """Replace the source `*/*` with `*`, or drop it if `default/*`, which takes precedence, is there too."""
+
+    def origin(source: Body) -> tuple[object, ...]:
+        return source.get("Name"), source.get("Peer") or "", source.get("SamenessGroup") or ""
+
+    narrower = {origin(source) for source in sources if not _tenant(source)}
+    return [
+        {**source, "Namespace": None} if source.get("Namespace") == "*" else source
+        for source in sources
+        if source.get("Namespace") != "*" or origin(source) not in narrower
+    ]
 
 
 def node_item(node: Body, services: Iterable[Body], checks: Iterable[Body]) -> Item:
@@ -104,12 +134,14 @@ def node_item(node: Body, services: Iterable[Body], checks: Iterable[Body]) -> I
     meta = node.get("Meta") or node.get("NodeMeta") or {}
     rows = {"Services": [_service(service) for service in services], "Checks": [*checks]}
     skip = ""
-    if any(check["CheckID"] == AGENT_CHECK for check in rows["Checks"]):
+    if _AGENT_META in meta or any(check["CheckID"] == AGENT_CHECK for check in rows["Checks"]):
         skip = "it has an agent, which registers its own services; `mesh migrate mirror` shares them meanwhile"
     elif node.get("PeerName"):
         skip = "it belongs to a cluster peer"
     elif MIRROR_SOURCE_META in meta:
         skip = "`mesh migrate mirror` wrote it"
+    elif SYNTHETIC_META in meta:
+        skip = "consul-k8s registers pods on it; `mesh migrate mirror` shares them meanwhile"
     body = {} if skip else _cleaned({**{name: node.get(name) for name in _NODE_FIELDS}, "NodeMeta": meta, **rows})
     tenant = next(filter(_tenant, (node, *rows["Services"])), node)
     return _item("node", node["Node"], body, tenant, skip=skip)

@@ -30,6 +30,11 @@ ROLE: Final = 23
 BINDING_RULE: Final = 25
 AUTH_METHOD: Final = 27
 
+_DECODED: Final = frozenset(
+    (REGISTRATION, KEY, LEGACY_TOKEN, PREPARED_QUERY, INTENTION, CA_ROOT, CA_PROVIDER_STATE, CA_CONFIG, TOKEN, POLICY,
+     CONFIG_ENTRY, ROLE, BINDING_RULE, AUTH_METHOD)
+)  # fmt: skip
+
 RECORD_BYTES_MAX: Final = 64 << 20
 _READ_BYTES: Final = 1 << 16
 _GO_TIME: Final = struct.Struct(">BqI")  # version, seconds since the year 1, nanoseconds; the zone follows
@@ -38,23 +43,26 @@ _MALFORMED: Final = (ValueError, TypeError, msgpack.UnpackException)
 
 
 def records(state: IO[bytes]) -> Iterator[tuple[int, object]]:
-    """Yield the type and the value of each record. Raise ProtocolError if `state` is malformed."""
+    """Yield the type and the value of each record. Raise ProtocolError if `state` is malformed.
+
+    The value is None for a type that nothing imports. Go's maps can have structs as keys, which Python cannot decode.
+    """
     unpacker, count = _unpacker(state), 0
     try:
         header = unpacker.unpack()
         if not isinstance(header, dict) or "LastIndex" not in header:
             raise ProtocolError("state.bin does not start with the header of a Consul snapshot")
         while record_type := unpacker.read_bytes(1):
-            yield record_type[0], unpacker.unpack()
+            yield record_type[0], unpacker.unpack() if record_type[0] in _DECODED else unpacker.skip()
             count += 1
     except _MALFORMED as error:
         raise ProtocolError(f"state.bin is truncated or malformed after {count} records") from error
 
 
-def nested_values(value: object) -> list[object]:
-    """Decode a field that itself contains msgpack values. Raise ProtocolError."""
+def nested_values(value: object) -> Iterator[object]:
+    """Yield the msgpack values inside a field, and decode each only when it is needed. Raise ProtocolError."""
     try:
-        return list(_unpacker(BytesIO(raw(value))))
+        yield from _unpacker(BytesIO(raw(value)))
     except _MALFORMED as error:
         raise ProtocolError("a nested value is malformed") from error
 

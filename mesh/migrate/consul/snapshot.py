@@ -82,12 +82,10 @@ class SnapshotReader:
         elif record_type == records.INTENTION:
             self._intentions.append(fields)
         elif record_type == records.CONFIG_ENTRY:
-            kind, request = records.nested_values(value)
-            entry = cast(Body, request)["Entry"]
-            if not isinstance(entry, dict):  # proxy-defaults is packed once more
-                (entry,) = records.nested_values(entry)
-            if kind != objects.DERIVED_ENTRY:
-                yield objects.entry_item(str(kind), entry)
+            values = records.nested_values(value)
+            if (kind := next(values, "")) != objects.DERIVED_ENTRY:  # which has a map with structs as keys
+                (request,) = values
+                yield objects.entry_item(str(kind), _entry(cast(Body, request)["Entry"]))
         else:
             unknown = (f"unknown record type {record_type}", "it is from a newer Consul or from Consul Enterprise")
             self.left_out[_LEFT_OUT.get(record_type, unknown)] += 1
@@ -100,3 +98,15 @@ class SnapshotReader:
                 self.datacenter = self.datacenter or str(node.get("Datacenter") or "")
             services = (row["Service"] for row in rows if row.get("Service"))
             yield objects.node_item(node, services, (row["Check"] for row in rows if row.get("Check")))
+
+
+def _entry(value: object) -> Body:
+    """Return a config entry as the HTTP API has it."""
+    if not isinstance(value, dict):  # proxy-defaults is packed once more
+        (value,) = records.nested_values(value)
+    entry = trusted = cast(Body, value)
+    for name in ("JSONWebKeySet", "Remote", "JWKSCluster", "TLSCertificates", "TrustedCA"):
+        trusted = trusted.get(name) or {}
+    if trusted.get("InlineBytes"):
+        trusted["InlineBytes"] = base64.b64encode(records.raw(trusted["InlineBytes"])).decode()
+    return entry

@@ -130,3 +130,15 @@ def test_progress_counts_each_instance_once():
     assert [(one.node, one.services) for one in hosts_of(mesh)] == [("c", ["api"])]
     assert stale_copies(consul, mesh, with_sidecars=True) == ["c-in-mesh"]
     assert stale_copies(consul, mesh, with_sidecars=True, node="a") == []
+
+
+def test_the_pods_of_consul_k8s_still_run_on_consul_and_are_copied():
+    source = catalog(host("worker-virtual", checks=(), Meta={"synthetic-node": "true"}))
+    assert [one.node for one in hosts_of(source)] == list(copies(source)) == ["worker-virtual"]
+
+
+def test_a_service_with_named_ports_is_copied_with_its_default_port():
+    ports = [{"Name": "admin", "Port": 81}, {"Name": "http", "Port": 80, "Default": True}]
+    source = catalog(host(services=[{"ID": "api", "Service": "api", "Ports": ports}]))
+    (service,) = copies(source)["a"].services
+    assert (service.port, service.ports) == (80, None)

@@ -2,6 +2,7 @@ import base64
 import json
 import random
 from io import BytesIO
+from itertools import product
 
 import msgpack
 import pytest
@@ -10,7 +11,7 @@ from mesh.errors import ProtocolError
 from mesh.migrate.consul import records
 from mesh.migrate.consul.items import Result
 from mesh.migrate.consul.json_array import array_objects
-from mesh.migrate.consul.objects import ENTERPRISE, dependencies, without_dead_links
+from mesh.migrate.consul.objects import ENTERPRISE, acl_item, dependencies, without_dead_links
 from mesh.migrate.consul.report import EXAMPLES_MAX, GROUPS_MAX, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
 from mesh.model.acl import GLOBAL_MANAGEMENT
@@ -81,6 +82,8 @@ def test_a_node_is_one_item_and_keeps_meaningful_zeros():
     ("found", "reason"),
     [
         ([node("a"), node("a", Check={"CheckID": "serfHealth"})], "it has an agent"),
+        ([node("a", NodeMeta={"consul-network-segment": ""})], "it has an agent"),
+        ([node("a", NodeMeta={"synthetic-node": "true"})], "consul-k8s"),
         ([node("a", PeerName="east")], "cluster peer"),
         ([node("a", NodeMeta={"mesh-mirror-source": "mesh"})], "mirror"),
         ([node("a"), node("a", Service={"ID": "s", "Namespace": "team"})], ENTERPRISE),
@@ -101,6 +104,20 @@ def test_a_legacy_token_is_rejected_without_showing_its_secret():
         ("created-at-index-9", True, {}),
         (uuid_of(1), True, {}),
     ]
+
+
+def test_a_legacy_token_in_a_listing_is_not_imported_without_its_rules():
+    assert "legacy token" in acl_item("token", {"AccessorID": uuid_of(1), "SecretID": "s", "Legacy": True}).problem
+
+
+def test_a_login_token_of_the_default_enterprise_namespace_has_no_enterprise_fields():
+    (item,) = items_of(token_record(1, Namespace="default", Partition="default", AuthMethodNamespace="default"))
+    assert set(item.body) == {"AccessorID", "SecretID", "CreateTime"}
+
+
+def test_a_binding_rule_is_the_same_in_a_snapshot_and_in_the_api():
+    (item,) = items_of((25, {"ID": uuid_of(1), "BindVars": {"Name": "web"}}))
+    assert item == acl_item("binding-rule", {"ID": uuid_of(1), "BindVars": {"name": "web"}})
 
 
 def test_a_management_token_of_the_old_type_gets_the_management_policy():
@@ -126,6 +143,47 @@ def test_old_intentions_become_one_entry_for_each_destination():
 def test_a_source_in_another_namespace_is_not_taken_for_the_default_one():
     (item,) = items_of(intention("web", "db", SourceNS="team"))
     assert item.body["Sources"] == [{"Name": "web", "Namespace": "team", "Action": "allow"}]
+
+
+def test_wildcard_namespaces_keep_the_decisions_for_the_default_namespace():
+    sources = [("default", "web"), ("default", "*"), ("*", "*")]  # from the highest precedence to the lowest
+    destinations = [("default", "db"), ("default", "*"), ("*", "*")]
+    pairs = [(source, destination) for destination in destinations for source in sources]
+    rng = random.Random(3)
+    for _ in range(100):
+        rules = [(*pair, rng.choice(("allow", "deny"))) for pair in pairs if rng.random() < 0.4]
+        found = [intention(s[1], d[1], action, SourceNS=s[0], DestinationNS=d[0]) for s, d, action in rules]
+        rng.shuffle(found)
+        rows = [(item.body["Name"], source) for item in items_of(*found) for source in item.body["Sources"]]
+        actions = {(source["Name"], name): source["Action"] for name, source in rows if len(source) == 2}
+        assert len(actions) == len(rows)
+        for caller, callee in product(("web", "other"), ("db", "other")):
+            theirs = [action for s, d, action in rules if s[1] in (caller, "*") and d[1] in (callee, "*")]
+            ours = [actions[s, d] for d in (callee, "*") for s in (caller, "*") if (s, d) in actions]
+            assert ours[:1] == theirs[:1]
+
+
+def test_an_entry_for_all_namespaces_is_rejected_as_intentions():
+    entry = {"Name": "*", "Namespace": "*", "Sources": [{"Name": "*", "Namespace": "*", "Action": "deny"}]}
+    (item,) = items_of(entry_record("service-intentions", entry))
+    assert (item.name, "every namespace" in item.problem) == ("service-intentions/*/*", True)
+
+
+def test_maps_with_structs_as_keys_do_not_stop_the_import():
+    struct_keyed = b"\x81" + packed({"Name": "web"}) + packed([])
+    bound = packed("bound-api-gateway") + b"\x81" + packed("Entry") + b"\x81" + packed("Services") + struct_keyed
+    state = state_of([(22, bound)]) + b"\x63" + struct_keyed + b"\x02" + packed(key_record("a", b"")[1])
+    reader = SnapshotReader()
+    assert [item.name for item in reader.items(records.records(BytesIO(state)))] == ["a"]
+    assert [name for name, _ in reader.left_out] == ["unknown record type 99"]
+
+
+def test_a_jwt_provider_has_its_ca_in_base64():
+    def provider(inline, **more):
+        cluster = {"TLSCertificates": {"TrustedCA": {"InlineBytes": inline}}}
+        return {"Kind": "jwt-provider", "Name": "p", "JSONWebKeySet": {"Remote": {"JWKSCluster": cluster, **more}}}
+
+    assert items_of(entry_record("jwt-provider", provider(b"PEM", UseSNI=True)))[0].body == provider("UEVN")
 
 
 def test_entries_of_newer_consuls_lose_only_derived_fields():
