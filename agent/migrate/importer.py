@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from agent.migrate.archive import open_snapshot
 from agent.migrate.cluster import Cluster
+from agent.migrate.receipts import servers_of, writing_receipts
 from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable, require_same_permissions
 from agent.migrate.spool import Spool, open_spool
 from agent.migrate.target import write_items
@@ -69,6 +70,7 @@ class Import:
         self._options = options
         self._progress = progress
         self._on_result = on_result
+        self._servers: list[str] = []
 
     def run(self) -> None:
         """Import everything. Raise MeshError or OSError if the run cannot be completed."""
@@ -113,6 +115,7 @@ class Import:
             reader = SnapshotReader()
             with open_snapshot(self._source) as records:
                 self._take(spool, reader.items(records))
+            self._servers = reader.servers
             self.report.left_out, spool.has_dead_links = reader.left_out, True
             return _Origin(reader.datacenter, "", "", [])
         consul = self._source
@@ -121,6 +124,7 @@ class Import:
             self._take(spool, read_items(consul, kind))
         require_same_permissions(consul, permissions, require_readable(consul))
         agent = consul.get("/v1/agent/self", Body)
+        self._servers = servers_of(consul)
         debug = agent.get("DebugConfig") or {}
         default = (debug.get("ACLResolverSettings") or debug).get("ACLDefaultPolicy")
         acl_default = "deny" if debug.get("ACLsEnabled") and default == "deny" else "allow"
@@ -194,8 +198,10 @@ class Import:
 
         for kind in spool.kinds:
             overwrite = self._options.overwrite and not is_comparison
-            for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
-                record(kind, result)
+            with writing_receipts(self._mesh, kind, () if dry_run else self._servers) as receipts:
+                for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
+                    receipts.add(result)
+                    record(kind, result)
 
 
 def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:

@@ -184,7 +184,14 @@ def _require_visible(cluster: Cluster, *values: object) -> None:
 
 
 def _keys(cluster: Cluster) -> Iterator[Item]:
-    return map(objects.key_item, _listed(cluster, "/v1/kv/", {"recurse": ""}, empty=404))
+    for fields in _listed(cluster, "/v1/kv/", {"recurse": ""}, empty=404):
+        item = objects.key_item(fields)
+        # Consul's JSON has U+FFFD for each byte that is not UTF-8. No key has the resulting name.
+        if item.body and "\ufffd" in item.name:
+            response = cluster.call("GET", f"/v1/kv/{quote(item.name, safe='')}", accept=(404,))
+            if response.status_code == 404:
+                item = Item("key", item.name, {}, item.index, problem="its name is not UTF-8")
+        yield item
 
 
 def _entries(cluster: Cluster) -> Iterator[Item]:

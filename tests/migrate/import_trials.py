@@ -150,7 +150,7 @@ def test_a_snapshot_is_imported_with_its_ids_and_secrets(world):
     assert (ours["ExpirationTime"][:19], ours["Local"]) == (theirs["ExpirationTime"][:19], True)
     assert b"rds" in mesh.request("GET", "/v1/catalog/nodes", token="")[1]  # the anonymous token's policy
 
-    rows = mesh.read("/v1/kv/?recurse")
+    rows = [row for row in mesh.read("/v1/kv/?recurse") if not row["Key"].startswith("mesh-migrate/imported/")]
     assert {row["Key"]: base64.b64decode(row["Value"] or "") for row in rows} == KEYS
     assert {row["Flags"] for row in rows} == {2**63 + 1}
     assert mesh.read("/v1/config/service-resolver/api")["ConnectTimeout"] == "7s"
@@ -231,6 +231,15 @@ def test_one_bad_key_does_not_hold_back_the_others(world):
     assert [(one["Name"], one["Count"]) for one in report["LeftOut"]] == [("unknown record type 77", 1)]
     assert len(world.mesh.get("/v1/kv/batch/large?raw")) == 512 * 1024
     assert world.mesh.get("/v1/kv/batch/locked?raw") == b'"mine"'
+
+
+def test_a_key_whose_name_is_not_utf8_is_not_imported_under_another_name(world):
+    for name in ("caf%E9", "real%EF%BF%BD"):
+        world.consul.write(f"/v1/kv/names/{name}", "")
+    output = world.run(*world.api(), "-skip=acl", "-skip=entries").stdout
+    world.consul.write("/v1/kv/names/?recurse", None, "DELETE")
+    assert "Rejected key names/caf\ufffd: its name is not UTF-8" in output
+    assert world.mesh.read("/v1/kv/names/?keys") == ["names/real\ufffd"]
 
 
 def test_a_stopped_import_says_so_and_resumes(world, monkeypatch):

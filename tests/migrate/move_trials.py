@@ -46,6 +46,8 @@ class Move:
         intention = {"SourceName": "web", "DestinationName": "api", "Action": "allow"}
         self.intention = self.consul.write("/v1/connect/intentions", intention, "POST")["ID"]
         self.consul.write("/v1/kv/web/color", "blue")
+        self.consul.write("/v1/kv/early", "")
+        self.early_token = self.new_token("early", "")
         self.hosts = [Host(name, folder, self.tokens) for name in ("host1", "host2")]
         for host in self.hosts:
             stack.callback(host.close)
@@ -61,6 +63,9 @@ class Move:
             host.start_services()
         wait_until(lambda: (self.mesh.read("/v1/connect/ca/roots") or {}).get("Roots"))
         self.run("consul", f"-snapshot={snapshot}", with_consul=False)
+        assert self.is_valid_in_mesh(self.early_token)
+        for path in ("kv/early", f"acl/token/{self.early_token['AccessorID']}"):
+            self.consul.write(f"/v1/{path}", None, "DELETE")
         self.mirror = self.start_mirror("first", f"-metrics-addr={self.mesh.address}:{METRICS_PORT}")
 
     def new_token(self, name: str, rules: str):
@@ -143,6 +148,11 @@ def test_mesh_starts_with_the_trust_domain_and_root_of_consul(move):
     theirs, ours = (agent.read("/v1/connect/ca/roots") for agent in (move.consul, move.mesh))
     assert (ours["TrustDomain"], ours["ActiveRootID"]) == (theirs["TrustDomain"], theirs["ActiveRootID"])
     assert move.ca_file.stat().st_mode & 0o777 == 0o600
+
+
+def test_objects_deleted_between_the_snapshot_and_the_first_mirror_are_deleted_in_mesh(move):
+    move.wait(lambda: not move.is_valid_in_mesh(move.early_token) and not move.has_key("early"))
+    move.wait(lambda: move.mesh.request("GET", "/v1/kv/mesh-migrate/imported/?keys")[0] == 404)
 
 
 def test_status_shows_what_runs_on_consul(move):

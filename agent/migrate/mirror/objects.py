@@ -16,11 +16,12 @@ from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.lock import Term
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.streams import Pass
+from agent.migrate.receipts import read_receipts
 from agent.migrate.source import read_items, read_node
 from agent.migrate.target import delete_items, write_items
 from agent.migrate.target.keys import LOCKED
 from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result
-from mesh.migrate.consul.ledger import INDEXED_KINDS, PENDING, Ledger, digest, version_of
+from mesh.migrate.consul.ledger import IMPORTED, INDEXED_KINDS, PENDING, Ledger, digest, version_of
 from mesh.model.config_entry import SERVICE_INTENTIONS
 
 T = TypeVar("T")
@@ -144,7 +145,20 @@ class ObjectStream:
     def _is_excluded(self, kind: Kind, name: str) -> bool:
         return kind == "key" and name.startswith(self._excluded)
 
+    def _adopt_imported(self, kind: Kind) -> None:
+        """Move the objects of an import's receipts into the ledger, so that deletions in Consul reach them."""
+        ledger = self._ledger(kind)
+        receipts = read_receipts(self._pair.consul, self._pair.mesh, kind)
+        for receipt in receipts.values():
+            for key in receipt.digests:
+                if ledger.version(key) is None:
+                    ledger.record(key, IMPORTED)
+        self._save(kind)
+        for path in self._while_locked(receipts):
+            self._pair.mesh.call("DELETE", f"/v1/kv/{path}")
+
     def _read(self, kind: Kind) -> _Changes:
+        self._adopt_imported(kind)  # first, so that the listing is newer than the import's source
         ledger, listed = self._ledger(kind), set[int]()
 
         def is_wanted(name: str, index: int) -> bool:

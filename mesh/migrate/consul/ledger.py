@@ -16,6 +16,7 @@ from mesh.migrate.consul.items import ACL_KINDS, Item, Kind
 
 SHARDS: Final = 64  # with 512 KiB for each value, that is two million objects of a kind
 PENDING: Final = 0  # the version of an object whose write may or may not have happened
+IMPORTED: Final = 2**64 - 1  # the version of an object that an import has written
 INDEXED_KINDS: Final[tuple[Kind, ...]] = (*ACL_KINDS, "key")
 """The kinds whose ModifyIndex shows every change. An object of another kind can be made of several of Consul's rows."""
 

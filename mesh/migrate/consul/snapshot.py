@@ -41,12 +41,14 @@ MALFORMED: Final = (LookupError, TypeError, AttributeError, ValueError, Recursio
 class SnapshotReader:
     """A converter for one snapshot. It holds only one node's rows and the intentions of a Consul before 1.9.
 
-    After `items` has ended, `left_out` has the number of other records by their name and the reason.
+    After `items` has ended, `left_out` has the number of other records by their name and the reason, and
+    `servers` has the node IDs of Consul's servers.
     """
 
     def __init__(self) -> None:
         self.left_out: Counter[tuple[str, str]] = Counter()
         self.datacenter = ""
+        self.servers: list[str] = []
         self._intentions: list[Body] = []
         self._node: list[Body] = []  # Consul writes a node, then a record for each of its services and checks
 
@@ -94,9 +96,11 @@ class SnapshotReader:
         if self._node:
             node, *rows = self._node
             self._node = []
+            services = [row["Service"] for row in rows if row.get("Service")]
             if not node.get("PeerName"):
                 self.datacenter = self.datacenter or str(node.get("Datacenter") or "")
-            services = (row["Service"] for row in rows if row.get("Service"))
+                if node.get("ID") and any(one.get("Service") == "consul" for one in services):
+                    self.servers.append(str(node["ID"]))
             yield objects.node_item(node, services, (row["Check"] for row in rows if row.get("Check")))
 
 
