@@ -146,6 +146,11 @@ class Import:
                 raise Refused("ACLs are off in Mesh. Turn them on (`mesh secure`), or pass -skip=acl")
             if status == 404:
                 raise Refused(f"{self._mesh} is too old to import ACLs; upgrade that agent")
+            if isinstance(self._source, Path) and (lost := _lost_auth_methods(spool)):
+                warnings.append(
+                    f"the snapshot lacks the auth method {', '.join(lost)}, because old versions of Consul save only "
+                    "the first one; import again with -consul-http-addr, or run `mesh migrate mirror`"
+                )
         agent, mode = self._mesh.get("/v1/agent/self", Body), self._mesh.get("/v1/acl/mode", Body)
         datacenter = self._options.datacenter or agent["Config"]["Datacenter"]
         if origin.datacenter not in ("", datacenter):
@@ -202,6 +207,12 @@ class Import:
                 for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
                     receipts.add(result)
                     record(kind, result)
+
+
+def _lost_auth_methods(spool: Spool) -> list[str]:
+    """Return the auth methods that the source's binding rules refer to, and that the source lacks."""
+    used = {name for rule in spool.items("binding-rule") for _, name in dependencies(rule)}
+    return sorted(used.difference(method.name for method in spool.items("auth-method")))
 
 
 def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:

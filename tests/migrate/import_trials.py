@@ -15,6 +15,7 @@ from agent.migrate.cluster import Cluster
 from agent.migrate.source import read_items
 from agent.migrate.target import delete_items
 from mesh.migrate.consul.items import KINDS
+from mesh.migrate.consul.records import BINDING_RULE
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 from tests.migrate.consul import ConsulAgent, TokenAgent, consul_server, mesh_server, needs_consul, running
 from tests.migrate.consul_data import APP_SECRET, KEYS, Ids, fill
@@ -210,6 +211,12 @@ def test_a_token_is_never_imported_without_one_of_its_policies(world):
         assert f"Skipped token {uuid_of(4)}: the token has expired" in result.stdout
     assert world.mesh.read(f"/v1/acl/token/{uuid_of(1)}") is None
     assert world.mesh.request("GET", "/v1/kv/secret/db?raw", token="a word from 2017") == (200, b"s")
+
+
+def test_an_auth_method_that_consul_left_out_of_its_snapshot_is_named(world):
+    rule = {"ID": uuid_of(40), "AuthMethod": "second", "BindType": "service", "BindName": "web"}
+    (warning,) = world.report(*world.made((BINDING_RULE, rule)), "-dry-run")["Warnings"]
+    assert warning.startswith("the snapshot lacks the auth method second")
 
 
 def test_one_bad_key_does_not_hold_back_the_others(world):
