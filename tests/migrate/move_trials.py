@@ -214,7 +214,7 @@ def test_nothing_is_deleted_when_consul_silently_filters_every_read(move):
         return {name for name, stream in streams.items() if stream["Errors"]}
 
     move.wait(lambda: {"kv", "catalog-to-mesh", "acl"} <= failing())
-    assert "catalog-to-mesh: " in move.run("status", status=2)
+    move.wait(lambda: "catalog-to-mesh: " in move.run("status", status=2))  # a late report hides the errors
     assert move.has_key("web/color")
     assert len(move.mesh.read("/v1/catalog/connect/api")) == 2
     move.hosts[0].set_maintenance(False)
