@@ -222,6 +222,15 @@ def test_nothing_is_deleted_when_consul_silently_filters_every_read(move):
     move.wait(lambda: move.has_key("wake"))
 
 
+def test_nothing_is_deleted_while_consul_has_a_lower_index_than_before(move):
+    move.mesh.write("/v1/kv/mesh-migrate/index/kv", 10**9)  # as if Consul had started anew
+    move.consul.write("/v1/kv/wake", None, "DELETE")
+    move.wait(lambda: "new or restored cluster" in str(move.mesh.read("/v1/kv/mesh-migrate/lock?raw")))
+    assert move.has_key("wake")
+    move.mesh.write("/v1/kv/mesh-migrate/index/kv", None, "DELETE")
+    move.wait(lambda: not move.has_key("wake"))
+
+
 def test_a_standby_takes_over_and_deletes_what_consul_deleted_meanwhile(move):
     token = move.new_token("revoked", "")
     move.wait(lambda: move.is_valid_in_mesh(token))

@@ -16,6 +16,7 @@ _TIMEOUT_S = 30.0
     "-exclude-prefix", "excluded", multiple=True, help="Leave keys with this prefix alone. Can be given several times."
 )
 @click.option("-no-sidecars", is_flag=True, help="Copy no sidecars, so that the clusters need no common root.")
+@click.option("-default-namespace-only", is_flag=True, help="Leave out Consul Enterprise's namespaces and partitions.")
 @click.option("-metrics-addr", default="", help="Serve /metrics for Prometheus at this host:port.")
 @click.option(
     "-log-level",
@@ -25,7 +26,15 @@ _TIMEOUT_S = 30.0
     help="The lowest level that is logged.",
 )
 @api_flags
-def mirror(*, excluded: tuple[str, ...], no_sidecars: bool, metrics_addr: str, log_level: str, **_: object) -> None:
+def mirror(
+    *,
+    excluded: tuple[str, ...],
+    no_sidecars: bool,
+    default_namespace_only: bool,
+    metrics_addr: str,
+    log_level: str,
+    **_: object,
+) -> None:
     """Keep Consul and Mesh in step while hosts move, until stopped.
 
     Service instances and their health are copied in both directions. Keys, ACLs, config entries, intentions, prepared
@@ -37,9 +46,10 @@ def mirror(*, excluded: tuple[str, ...], no_sidecars: bool, metrics_addr: str, l
     from agent.logs.lines import agent_log
     from agent.migrate.mirror.pairing import Pair
     from agent.migrate.mirror.runner import Mirror
+    from agent.migrate.source import other_tenants
     from agent.net.addresses import split_address
     from agent.system.process import stop_signals
-    from mesh.errors import MeshError
+    from mesh.errors import MeshError, Refused
 
     address = split_address(metrics_addr)
     if metrics_addr and address is None:
@@ -54,7 +64,13 @@ def mirror(*, excluded: tuple[str, ...], no_sidecars: bool, metrics_addr: str, l
 
     problem: BaseException | None = None
     try:
-        pair = Pair(connect_consul(_TIMEOUT_S), connect_mesh(_TIMEOUT_S), with_sidecars=not no_sidecars)
+        consul = connect_consul(_TIMEOUT_S)
+        pair = Pair(consul, connect_mesh(_TIMEOUT_S), with_sidecars=not no_sidecars)
+        if not default_namespace_only and (tenants := other_tenants(consul)):
+            raise Refused(
+                f"Consul Enterprise's namespaces and admin partitions are not supported (found {tenants[0]}). Pass "
+                "-default-namespace-only to mirror the rest"
+            )
         with agent_log(log_level.upper(), as_json=False, unix_time_s=time.time):
             trio.run(run, pair)
     except* MeshError as errors:

@@ -51,14 +51,15 @@ class CatalogStream:
     def step(self) -> Pass:
         # Until this pass has succeeded, the next one neither waits nor skips the comparison.
         index, copied, self._index, self._copied = self._index, self._copied, 0, None
+        since = self._pair.last_verified()
         catalog, new_index = read_catalog(self._source, index)
         read_at = time.monotonic()
         copies = copies_of(catalog, self._side, with_sidecars=self._pair.with_sidecars)
         written = 0
         if copies != copied or read_at > self._compared_at + REPAIR_S:
             present, _ = read_catalog(self._target)
-            self._pair.require_complete(self._source)
-            self._pair.require_complete(self._target)
+            self._pair.require_complete(self._source, since)
+            self._pair.require_complete(self._target, since)
             plan = plan_copies(copies, present, self._side)
             rejected = apply_writes(self._target, plan.writes, self._term)
             written, self._compared_at = len(plan.writes) - len(rejected), read_at

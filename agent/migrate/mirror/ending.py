@@ -9,6 +9,7 @@ from agent.migrate.mirror.catalog import read_catalog
 from agent.migrate.mirror.lock import SESSION_NAME, MirrorLock, Report, read_lock
 from agent.migrate.mirror.pairing import require_product, roots_of, shared_root
 from agent.migrate.mirror.status import Session
+from agent.migrate.source import other_tenants
 from mesh.errors import MeshError, Refused
 from mesh.migrate.consul.catalog_mirror import Side, plan_copies
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX
@@ -24,6 +25,8 @@ def require_unused(cluster: Cluster) -> None:
     sessions = [one for one in cluster.get("/v1/session/list", list[Session]) if one.name != SESSION_NAME]
     left = [f"{host.node} ({', '.join(host.services)})" for host in hosts]
     left += [f"the session {one.name or one.id} on {one.node}" for one in sessions]
+    if cluster.name == "Consul":
+        left += [f"the {name}, whose services are not checked" for name in other_tenants(cluster)]
     if left:
         shown = "; ".join(left[:NAMED_MAX]) + (f"; and {len(left) - NAMED_MAX} more" if len(left) > NAMED_MAX else "")
         raise Refused(f"{cluster.name} is still in use: {shown}. Move them first, or pass -force")

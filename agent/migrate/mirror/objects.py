@@ -20,7 +20,8 @@ from agent.migrate.receipts import read_receipts
 from agent.migrate.source import read_items, read_node
 from agent.migrate.target import delete_items, write_items
 from agent.migrate.target.keys import LOCKED
-from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result
+from mesh.errors import Refused
+from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result, shown_name
 from mesh.migrate.consul.ledger import IMPORTED, INDEXED_KINDS, PENDING, Ledger, digest, version_of
 from mesh.model.config_entry import SERVICE_INTENTIONS
 
@@ -31,7 +32,6 @@ REREAD_S: Final = 60.0  # the objects are read this often even if no index has c
 ATTEMPTS: Final = 3  # an object can arrive a pass ahead of one that it refers to
 
 _LEDGER_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}copied"
-_AGENT_META: Final = "consul-network-segment"
 _NO_MATCH: Final = "mesh-migrate"
 
 
@@ -89,9 +89,7 @@ def names_in(cluster: Cluster, kind: Kind) -> list[str]:
 
 
 def _external_nodes(cluster: Cluster) -> list[Item]:
-    # A new agent can register its services before the leader adds `serfHealth`. Its metadata shows the agent even then.
-    nodes = (item for item in read_items(cluster, "node") if not item.skip)
-    return [item for item in nodes if _AGENT_META not in item.body.get("NodeMeta", ())]
+    return [item for item in read_items(cluster, "node") if not item.skip]
 
 
 class ObjectStream:
@@ -100,6 +98,7 @@ class ObjectStream:
     def __init__(self, pair: Pair, name: str, excluded: tuple[str, ...], term: Term) -> None:
         self._pair, self._term = pair, term
         self._subject = OBJECT_STREAMS[name]
+        self._index_key = f"{MIRROR_KEY_PREFIX}index/{name}"
         self._excluded = (MIRROR_KEY_PREFIX, *excluded)
         self._ledgers: dict[Kind, Ledger] = {}
         self._indexes: list[str] = []
@@ -119,9 +118,11 @@ class ObjectStream:
         if indexes == known and read_at < self._read_at + REREAD_S:
             self._indexes = indexes
             return Pass(time.monotonic(), notes=self._notes)
+        since = self._pair.last_verified()
         changes = {kind: self._read(kind) for kind in self._subject.kinds}
-        self._pair.require_complete(self._pair.consul)
-        self._pair.require_complete(self._pair.mesh)
+        self._pair.require_complete(self._pair.consul, since)
+        self._pair.require_complete(self._pair.mesh, since)
+        self._require_same_history(indexes, deletes=any(one.deleted for one in changes.values()))
         results = [(kind, one) for kind in changes for one in self._write(kind, changes[kind].items)]
         rejected = ((kind, one.name) for kind, one in results if one.outcome == "rejected")
         self._rejections = Counter({key: self._rejections[key] + 1 for key in rejected})
@@ -133,6 +134,24 @@ class ObjectStream:
             self._indexes, self._read_at = indexes, read_at
         written = sum(result.outcome in ("created", "updated", "deleted") for _, result in results)
         return Pass(read_at, written, errors, self._notes)
+
+    def _require_same_history(self, indexes: list[str], *, deletes: bool) -> None:
+        """Store Consul's highest index. Raise Refused if objects are missing from a Consul with a lower one.
+
+        A deletion raises the index, so such a Consul has lost its data. Without a CA, nothing else shows that.
+        """
+        mesh, path = self._pair.mesh, f"/v1/kv/{self._index_key}"
+        stored = mesh.call("GET", path, None, {"raw": ""}, accept=(404,))
+        highest = mesh.decoded(stored, int) if stored.is_success else 0
+        index = max((int(one) for one in indexes if one.isdecimal()), default=0)
+        if index > highest:
+            self._term.require()
+            mesh.call("PUT", path, index)
+        elif index < highest and deletes:
+            raise Refused(
+                f"the index of {self._pair.consul} fell from {highest} to {index}, so it is a new or restored cluster. "
+                f"To delete from Mesh what it lacks, run `mesh kv delete {self._index_key}`"
+            )
 
     def _settled(self, kind: Kind, result: Result) -> Result:
         """Turn a lasting rejection into a note, unless it can leave Mesh with wider access than Consul."""
@@ -193,8 +212,9 @@ class ObjectStream:
     def _delete(self, kind: Kind, deleted: set[int]) -> list[Result]:
         if not deleted:
             return []
+        since = self._pair.last_verified()
         names = [name for name in names_in(self._pair.mesh, kind) if digest(name) in deleted]
-        self._pair.require_complete(self._pair.mesh)
+        self._pair.require_complete(self._pair.mesh, since)
         names = [name for name in names if not self._is_excluded(kind, name)]
         results = _sparing_locks(delete_items(self._pair.mesh, kind, self._while_locked(names)))
         for key in deleted - {digest(result.name) for result in results if result.outcome == "rejected"}:
@@ -245,4 +265,4 @@ def _align_node(mesh: Cluster, item: Item) -> None:
 
 
 def _described(results: Iterable[tuple[Kind, Result]], *outcomes: str) -> list[str]:
-    return [f"{kind} {result.name}: {result.reason}" for kind, result in results if result.outcome in outcomes]
+    return [f"{kind} {shown_name(kind, one.name)}: {one.reason}" for kind, one in results if one.outcome in outcomes]

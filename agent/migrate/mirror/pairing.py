@@ -1,11 +1,12 @@
 """The conditions under which a Consul cluster and a Mesh cluster can act as one."""
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from agent.migrate.cluster import ApiError, Cluster
-from agent.migrate.source import require_readable
+from agent.migrate.source import Permissions, require_readable, require_same_permissions
 from mesh.errors import Refused
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX
 
@@ -44,12 +45,12 @@ def datacenter_of(cluster: Cluster) -> str:
     return cluster.get("/v1/agent/self", _Agent).config.datacenter
 
 
-def require_product(cluster: Cluster) -> None:
+def require_product(cluster: Cluster) -> Permissions:
     """Raise MeshError unless the address leads to the expected product, with a token that can read everything."""
     is_mesh = cluster.call("GET", "/v1/acl/mode", accept=(401, 403, 404)).status_code != 404
     if is_mesh != (cluster.name == "Mesh"):
         raise Refused(f"the agent given as {cluster} is not {cluster.name}; check -http-addr and -consul-http-addr")
-    require_readable(cluster)
+    return require_readable(cluster)
 
 
 def sidecar_problems(consul: Cluster, mesh: Cluster) -> list[str]:
@@ -93,8 +94,7 @@ class Pair:
     def __init__(self, consul: Cluster, mesh: Cluster, *, with_sidecars: bool) -> None:
         """Verify both clusters. Raise MeshError if they must not be mirrored."""
         self.consul, self.mesh = consul, mesh
-        require_product(consul)
-        require_product(mesh)
+        self._permissions = {cluster.name: require_product(cluster) for cluster in (consul, mesh)}
         self._roots = {cluster.name: roots_of(cluster).trust_domain for cluster in (consul, mesh)}
         self.with_sidecars = with_sidecars and bool(self._roots[consul.name])
         if self.with_sidecars and (problems := sidecar_problems(consul, mesh)):
@@ -109,8 +109,13 @@ class Pair:
         if (root_id := roots_of(consul).active_root_id) == roots_of(mesh).active_root_id:
             mesh.call("PUT", _ROOT_PATH, root_id.encode())
 
-    def require_complete(self, cluster: Cluster) -> None:
-        """Raise MeshError unless the reads before this call came from the right cluster, and were not filtered."""
-        require_readable(cluster)
+    def last_verified(self) -> Mapping[str, Permissions]:
+        """Return the permissions of both tokens at their last verification. Call this before reading."""
+        return dict(self._permissions)
+
+    def require_complete(self, cluster: Cluster, since: Mapping[str, Permissions]) -> None:
+        """Raise MeshError unless the reads since `last_verified` came from the right cluster, and were not filtered."""
+        self._permissions[cluster.name] = permissions = require_readable(cluster)
+        require_same_permissions(cluster, since[cluster.name], permissions)
         if (domain := roots_of(cluster).trust_domain) != self._roots[cluster.name]:
             raise Refused(f"{cluster} is now another cluster, with the trust domain {domain or '(none)'}")

@@ -12,6 +12,7 @@ from agent.http.request import ApiRequest, ApiResponse, Route, text_response
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.logs.repeats import RepeatedLog
+from agent.migrate.importer import failure_text
 from agent.migrate.mirror.catalog import CatalogStream
 from agent.migrate.mirror.lock import MirrorLock, Report, StreamReport, Term
 from agent.migrate.mirror.objects import OBJECT_STREAMS, ObjectStream
@@ -102,8 +103,8 @@ class Mirror:
         while not term.is_over:
             try:
                 result = await _in_thread(stream.step)
-            except MeshError as error:
-                progress.errors, busy_s = [str(error)], 0.0
+            except (MeshError, OSError) as error:
+                progress.errors, busy_s = [failure_text(error)], 0.0
             else:
                 for note in set(result.notes).difference(progress.notes):
                     _LOG.warning("%s: %s", name, note)

@@ -12,7 +12,7 @@ from agent.migrate.mirror.objects import names_in
 from agent.migrate.mirror.pairing import require_product, roots_of, sidecar_problems
 from mesh.errors import Refused
 from mesh.migrate.consul.catalog_mirror import copy_name
-from mesh.migrate.consul.items import KINDS, MIRROR_KEY_PREFIX
+from mesh.migrate.consul.items import KINDS, MIRROR_KEY_PREFIX, shown_name
 from mesh.migrate.consul.progress import Host, ServiceProgress, hosts_of, services_of, stale_copies
 from mesh.names import fold
 
@@ -56,7 +56,7 @@ def only_in_mesh(consul: Cluster, mesh: Cluster) -> dict[str, list[str]]:
     for kind in KINDS:
         names = set(names_in(mesh, kind)).difference(names_in(consul, kind))
         if names := {name for name in names if kind != "key" or not name.startswith(MIRROR_KEY_PREFIX)}:
-            found[kind] = sorted(names)
+            found[kind] = sorted(shown_name(kind, name) for name in names)
     return found
 
 
