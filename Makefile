@@ -6,6 +6,7 @@ PROMETHEUS := .prometheus
 TERRAFORM := .terraform
 GO     := .go
 NOMAD  := .nomad
+CONSUL := .consul
 TRAEFIK := .traefik
 H2SPEC := .h2spec
 IMAGE  := dist/mesh-image.tar
@@ -18,7 +19,7 @@ BIN    := $(VENV)/bin
 ARGS   ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways envoy datacenters datacenters-long diagnosis docs descriptors format clean
+.PHONY: help bytecode demo test lint types contracts unit interop browser screenshots scripts soak sim faults mutants compiled released wheel image k8s k8s-setup k8s-host k8s-control k8s-manifests k8s-pods k8s-long conformance bench examples gateways envoy migrate datacenters datacenters-long diagnosis docs descriptors format clean
 
 help:            ## Show the targets
 	@grep -hE '^[a-z]+: .*## |^[a-z]+:  *## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | sort | awk -F'\t' '{printf "  make %-10s %s\n", $$1, $$2}'
@@ -186,6 +187,11 @@ $(NOMAD)/.ready:
 	@micromamba create --yes --quiet --prefix $(CURDIR)/$(NOMAD) --channel conda-forge --override-channels nomad=1.11 >/dev/null
 	@touch $@
 
+$(CONSUL)/.ready:
+	@echo "Setting up $(CONSUL) (once)"
+	@micromamba create --yes --quiet --prefix $(CURDIR)/$(CONSUL) --channel conda-forge --override-channels consul=1.7.3 >/dev/null
+	@touch $@
+
 $(H2SPEC)/h2spec: $(GO)/.ready
 	@echo "Building $@ (once)"
 	@GOBIN=$(CURDIR)/$(H2SPEC) $(GO)/bin/go install github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
@@ -200,7 +206,7 @@ bench: $(INSTALLED)/.ready $(ENVOY)/.ready $(TRAEFIK)/.ready  ## Compare with En
 
 WITH_ENVOY := PATH="$$PATH:$(CURDIR)/$(ENVOY)/bin:$(CURDIR)/$(NOMAD)/bin"
 
-examples: bytecode $(ENVOY)/.ready  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
+examples: bytecode $(ENVOY)/.ready $(CONSUL)/.ready  ## Run the examples of the README and the manual (needs root; ARGS="-k mirroring" picks some)
 	$(WITH_ENVOY) $(BIN)/python -m pytest -rs -n 3 tests/manual/examples.py $(ARGS)
 
 gateways: bytecode $(H2SPEC)/h2spec  ## Try gateways with real agents, clients and an ACME server (needs root and pebble)
@@ -214,6 +220,9 @@ datacenters: bytecode  ## Try federation, peering and failover with real agents 
 
 datacenters-long: bytecode
 	$(BIN)/python -m pytest -rsP tests/datacenters/long/*_trials.py $(ARGS)
+
+migrate: bytecode $(CONSUL)/.ready  ## Move a real Consul cluster to Mesh, and send requests through converted manifests
+	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/migrate/*_trials.py $(ARGS)
 
 # In a network namespace of its own, because the tests add firewall rules. They mostly wait, so many run concurrently.
 diagnosis: bytecode  ## Break real clusters, and check that `mesh check` names each cause (needs root)
@@ -235,4 +244,4 @@ format: $(VENV)/.ready  ## Format the code
 	$(BIN)/ruff format .
 
 clean:  ## Remove everything that the targets made
-	rm -rf $(VENV) $(ENVOY) $(PROMETHEUS) $(TERRAFORM) $(TRAEFIK) $(H2SPEC) $(GO) $(NOMAD) $(INSTALLED) $(SCRIPTS) .site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(ENVOY) $(PROMETHEUS) $(TERRAFORM) $(TRAEFIK) $(H2SPEC) $(GO) $(NOMAD) $(CONSUL) $(INSTALLED) $(SCRIPTS) .site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -112,6 +112,10 @@ nav:
           - how-to/mesh-gateways.md
           - how-to/regional-failover.md
           - how-to/gossip.md
+      - Migration:
+          - how-to/migrate-from-app-mesh.md
+          - how-to/migrate-from-consul.md
+          - how-to/migrate-from-linkerd.md
   - Kubernetes:
       - kubernetes/index.md
       - kubernetes/install.md
@@ -131,6 +135,9 @@ nav:
       - reference/cli.md
       - reference/http-api.md
       - reference/api-reference.md
+      - reference/migrate-appmesh.md
+      - reference/migrate-mirror.md
+      - reference/migrate-linkerd.md
       - reference/gateway-listeners.md
       - reference/gateway-api.md
       - reference/gateway-requests.md
@@ -147,6 +154,7 @@ nav:
       - reference/network-namespaces.md
       - reference/acl.md
       - reference/replication.md
+      - reference/migrate-consul.md
       - reference/metrics.md
       - reference/response-flags.md
       - reference/service-ports.md

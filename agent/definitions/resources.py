@@ -16,9 +16,11 @@ from agent.definitions.config_entry import checked_config_entry
 from agent.definitions.manifest_text import (
     as_json,
     misplaced_at,
+    node_at,
     template_in_parsed,
     template_in_unparsed,
     with_namespace,
+    yaml_root,
 )
 from agent.definitions.named_fields import keys_named
 from agent.parsing.notices import collected
@@ -28,9 +30,11 @@ from agent.parsing.yaml_limits import AliasBudget, MisplacedYaml, TooManyValues,
 from mesh.errors import ConfigError, InvalidRequest, MeshError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.pattern_budget import PatternBudget, charge_patterns_in, limited_patterns
+from mesh.resources import consul_crds
 from mesh.resources.annotations import read_annotations
 from mesh.resources.document import MESH_CONFIG, Document, entry_of
 from mesh.resources.expansion import added_destinations
+from mesh.resources.foreign import converter_advice
 from mesh.resources.gateway_api.gateway_schemas import CLUSTER_SCOPED, NAMESPACE
 from mesh.resources.gateway_api.parents import stored_spec, with_defaults
 from mesh.resources.istio.admission import admitted
@@ -144,6 +148,11 @@ def parsed_documents(text: str) -> Iterator[tuple[str, object]]:
             raise MisplacedYaml(error.problem, piece.line + max(error.line, 1), error.column) from None
 
 
+def split_documents(text: str) -> Iterator[tuple[str, int]]:
+    """Yield the source of each document in a manifest, with the number of lines before it."""
+    return ((piece.source, piece.line) for piece in _pieces("", text))
+
+
 class _Piece(msgspec.Struct, frozen=True):
     """One document of a file: its source text, zero-based first line and parsed value."""
 
@@ -193,7 +202,7 @@ class _Reader:
                 self._read_large_list(piece)
             else:
                 cause = error if isinstance(error, TooManyValues) else template_in_unparsed(piece.source) or error
-                self._refuse(piece, cause.line, cause.column, "", cause.problem)
+                self._refuse(piece, cause.line, cause.column, "", converter_advice(None, piece.source) or cause.problem)
             return
         if value not in (None, {}):
             self._document(msgspec.structs.replace(piece, value=value))
@@ -237,6 +246,9 @@ class _Reader:
             self.skipped.append(Fault(piece.file, piece.line + line, column, subject, f"skipped: {reason}"))
         elif value.get("kind") == "List" or (str(value.get("kind")).endswith("List") and "items" in value):
             self._list(piece, value.get("items") or [])
+        elif advice := converter_advice(value, piece.source):
+            line, column = _place(piece.source, ("kind",))
+            self._refuse(piece, line, column, _member(value, "kind"), advice)
         elif template := template_in_parsed(piece.source, controls_access=controls_access(value, piece.source, "")):
             self._refuse(piece, template.line, template.column, "", template.problem)
         else:
@@ -254,7 +266,9 @@ class _Reader:
 
     def _object(self, piece: _Piece, value: dict[str, object]) -> None:
         if "Kind" in value or _member(value, "kind") in CONFIG_KINDS or "-" in _member(value, "kind"):
-            self._config_entry(piece)
+            self._config_entry(piece, value)
+        elif str(value.get("apiVersion")).startswith(f"{consul_crds.GROUP}/"):
+            self._consul_resource(piece, value)
         elif "apiVersion" not in value and "kind" not in value and MESH_SETTINGS.spec.fields.keys().isdisjoint(value):
             text = "the document has no kind, so it is neither a resource nor a config entry"
             self._refuse_at(piece, (), "", f"{text}; to register a service, use `mesh services register`")
@@ -263,19 +277,29 @@ class _Reader:
         else:
             self._dialect(piece, value)
 
-    def _config_entry(self, piece: _Piece) -> None:
-        kind, name = (_member(piece.value, key) for key in ("kind", "name"))
+    def _consul_resource(self, piece: _Piece, value: dict[str, object]) -> None:
+        try:
+            entry, notes = consul_crds.applied_entry(value, self._namespace)
+        except ConfigError as error:
+            subject = f"{value.get('kind')} {_member(value.get('metadata'), 'name')}".strip()
+            self._refuse(piece, *_place(piece.source, _keys_in(str(error), value, ())), subject, str(error))
+            return
+        source = with_namespace(piece.source, value, None, self._namespace) if self._namespace else ""
+        self._config_entry(piece, entry, notes, source)
+
+    def _config_entry(self, piece: _Piece, value: object, more_notes: tuple[str, ...] = (), source: str = "") -> None:
+        kind, name = (_member(value, key) for key in ("kind", "name"))
         if self._names_only:
-            self._accept(piece, Accepted(ConfigEntry(kind, name or SINGLETON_NAMES.get(kind, ""))))
+            self._accept(piece, Accepted(ConfigEntry(kind, name or SINGLETON_NAMES.get(kind, "")), source=source))
             return
         try:
             with collected(lenient=False) as notes:
-                entry = checked_config_entry(piece.value)
+                entry = checked_config_entry(value)
         except (MeshError, MalformedJson) as error:
             line, column = _place(piece.source, keys_named(piece.value, str(error)))
             self._refuse(piece, line, column, f"{kind} {name}".strip(), str(error))
             return
-        self._accept(piece, Accepted(entry, tuple(notes)))
+        self._accept(piece, Accepted(entry, (*more_notes, *notes), source=source))
 
     def _dialect(self, piece: _Piece, value: dict[str, object]) -> None:
         kind = kind_of(str(value.get("apiVersion", "")), str(value.get("kind", "")))
@@ -498,37 +522,11 @@ def _node(source: str, keys: Keys) -> "tuple[yaml.Node, yaml.Node] | None":
 
     If the path does not exist, use its closest existing parent. Return None if `source` cannot be parsed as YAML.
     """
-    import yaml
-
-    key = node = _root(source)
-    if node is None:
-        return None
-    for name in keys:
-        if isinstance(name, int) and isinstance(node, yaml.SequenceNode) and name < len(node.value):
-            key = node = node.value[name]
-        elif isinstance(node, yaml.MappingNode) and name in _members(node):
-            key, node = _members(node)[name]
-        else:
-            break
-    return key, node
+    root = _root(source)
+    return None if root is None else node_at(root, keys)
 
 
-@lru_cache(maxsize=16)  # each member of a mapping may have a fault
-def _members(node: "yaml.MappingNode") -> "dict[str | int, tuple[yaml.Node, yaml.Node]]":
-    return {pair[0].value: pair for pair in reversed(node.value) if isinstance(pair[0].value, str)}
-
-
-@lru_cache(maxsize=1)  # a document may have a thousand faults
-def _root(source: str) -> "yaml.Node | None":
-    import yaml
-
-    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(source.replace("\t", " "))
-    try:
-        return loader.get_single_node()
-    except yaml.YAMLError:
-        return None
-    finally:
-        loader.dispose()
+_root = lru_cache(maxsize=1)(yaml_root)  # a document may have a thousand faults
 
 
 def _place(source: str, keys: Keys) -> tuple[int, int]:

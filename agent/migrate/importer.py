@@ -1,0 +1,239 @@
+"""The import from Consul: read everything, check the target, write, and compare both sides."""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.migrate.archive import open_snapshot
+from agent.migrate.cluster import Cluster
+from agent.migrate.receipts import servers_of, writing_receipts
+from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable, require_same_permissions
+from agent.migrate.spool import Spool, open_spool
+from agent.migrate.target import write_items
+from mesh.errors import MeshError, Refused
+from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown_name
+from mesh.migrate.consul.objects import dependencies
+from mesh.migrate.consul.report import LABELS, Tally
+from mesh.migrate.consul.snapshot import SnapshotReader
+from mesh.model.config_entry import SERVICE_INTENTIONS
+
+Progress = Callable[[str, int, int], None]
+"""A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
+
+
+class Options(NamedTuple):
+    """The settings of an import. `datacenter` is the target's, if it is not the agent's own."""
+
+    kinds: Collection[Kind]
+    overwrite: bool = False
+    dry_run: bool = False
+    default_namespace_only: bool = False
+    datacenter: str = ""
+
+
+@dataclass
+class Report:
+    """The results so far. `left_out` counts a snapshot's other records, by their name and the reason."""
+
+    written: Tally = field(default_factory=Tally)
+    compared: Tally | None = None
+    left_out: Counter[tuple[str, str]] = field(default_factory=Counter)
+    warnings: list[str] = field(default_factory=list)
+    has_begun_writing: bool = False
+
+
+class _Origin(NamedTuple):
+    """Facts about the source cluster. A default policy is "allow" or "deny", or "" if it is unknown."""
+
+    datacenter: str
+    acl_default: str
+    intention_default: str
+    tenants: list[str]
+
+
+class Import:
+    """One run. After a failure, `report` still has what was done. `on_result` is called for each written object."""
+
+    def __init__(
+        self,
+        source: Path | Cluster,
+        mesh: Cluster,
+        options: Options,
+        progress: Progress,
+        on_result: Callable[[Kind, Result], None],
+    ) -> None:
+        self.report = Report()
+        self._source = source
+        self._mesh = mesh
+        self._options = options
+        self._progress = progress
+        self._on_result = on_result
+        self._servers: list[str] = []
+
+    def run(self) -> None:
+        """Import everything. Raise MeshError or OSError if the run cannot be completed."""
+        options = self._options
+        self._require_mesh()
+        with open_spool(options.kinds) as spool:
+            origin = self._read(spool)
+            self._check(spool, origin)
+            self.report.has_begun_writing = not options.dry_run
+            self._pass(spool, self.report.written, is_comparison=False)
+            if options.dry_run:
+                return
+            if isinstance(self._source, Path):
+                self._compare(spool)
+                return
+            with open_spool(options.kinds) as again:
+                self._read_again(self._source, spool, again)
+                self._compare(again)
+
+    def _require_mesh(self) -> None:
+        if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
+            raise Refused(
+                f"the target, {self._mesh}, runs Consul or an old version of Mesh. -http-addr, MESH_HTTP_ADDR and "
+                "CONSUL_HTTP_ADDR name the Mesh agent; name Consul's with -consul-http-addr"
+            )
+        require_readable(self._mesh)
+
+    def _take(self, spool: Spool, items: Iterator[Item]) -> None:
+        for item in items:
+            spool.add(item)
+            self._progress("Reading", spool.counts.total(), 0)
+
+    def _read_again(self, consul: Cluster, first: Spool, spool: Spool) -> None:
+        """Read a running Consul's current state. Unchanged ACLs are reused, since each token may take a request."""
+        acl_kinds = [kind for kind in spool.kinds if kind in ACL_KINDS]
+        is_same = all(_is_unchanged(consul, first, kind) for kind in acl_kinds)
+        for kind in spool.kinds:
+            self._take(spool, first.items(kind) if is_same and kind in acl_kinds else read_items(consul, kind))
+
+    def _read(self, spool: Spool) -> _Origin:
+        if isinstance(self._source, Path):
+            reader = SnapshotReader()
+            with open_snapshot(self._source) as records:
+                self._take(spool, reader.items(records))
+            self._servers = reader.servers
+            self.report.left_out, spool.has_dead_links = reader.left_out, True
+            return _Origin(reader.datacenter, "", "", [])
+        consul = self._source
+        permissions = require_readable(consul)
+        for kind in spool.kinds:
+            self._take(spool, read_items(consul, kind))
+        require_same_permissions(consul, permissions, require_readable(consul))
+        agent = consul.get("/v1/agent/self", Body)
+        self._servers = servers_of(consul)
+        debug = agent.get("DebugConfig") or {}
+        default = (debug.get("ACLResolverSettings") or debug).get("ACLDefaultPolicy")
+        acl_default = "deny" if debug.get("ACLsEnabled") and default == "deny" else "allow"
+        datacenter = str((agent.get("Config") or {}).get("Datacenter", ""))
+        intention_default = str(debug.get("DefaultIntentionPolicy") or acl_default)
+        return _Origin(datacenter, acl_default, intention_default, other_tenants(consul))
+
+    def _check(self, spool: Spool, origin: _Origin) -> None:
+        """Raise Refused if the import would be incomplete for a reason that is known now. Record the warnings."""
+        warnings, has_acls = self.report.warnings, any(spool.counts[kind] for kind in ACL_KINDS)
+        if tenant := spool.enterprise_example or ", ".join(origin.tenants[:3]):
+            text = f"Consul Enterprise's namespaces and admin partitions are not supported (found {tenant})"
+            if not self._options.dry_run and not self._options.default_namespace_only:
+                raise Refused(f"{text}. Pass -default-namespace-only to import the rest")
+            warnings.append(f"{text}; only the default ones are imported, with -default-namespace-only")
+        if has_acls:
+            status = self._mesh.call("PUT", "/v1/import/acl", {}, accept=(ACLS_DISABLED, 404)).status_code
+            if status == ACLS_DISABLED:
+                raise Refused("ACLs are off in Mesh. Turn them on (`mesh secure`), or pass -skip=acl")
+            if status == 404:
+                raise Refused(f"{self._mesh} is too old to import ACLs; upgrade that agent")
+            if isinstance(self._source, Path) and (lost := _lost_auth_methods(spool)):
+                warnings.append(
+                    f"the snapshot lacks the auth method {', '.join(lost)}, because old versions of Consul save only "
+                    "the first one; import again with -consul-http-addr, or run `mesh migrate mirror`"
+                )
+        agent, mode = self._mesh.get("/v1/agent/self", Body), self._mesh.get("/v1/acl/mode", Body)
+        datacenter = self._options.datacenter or agent["Config"]["Datacenter"]
+        if origin.datacenter not in ("", datacenter):
+            warnings.append(
+                f"Consul's datacenter is {origin.datacenter} and Mesh's is {datacenter}. Policies, identities and "
+                "config entries that name a datacenter are imported unchanged"
+            )
+        consul = "Consul denies it" if origin.acl_default else "a snapshot does not contain Consul's default policy"
+        may_deny = {"deny", ""} if has_acls else {"deny"}
+        if origin.acl_default in may_deny and (mode["Mode"], mode["DefaultPolicy"]) != ("deny", "deny"):
+            warnings.append(f"Mesh allows a request that no ACL rule covers, and {consul}; see `mesh acl mode`")
+        if origin.intention_default in may_deny and agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
+            warnings.append(f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy")
+
+    def _compare(self, spool: Spool) -> None:
+        tally = Tally()
+        self._pass(spool, tally, is_comparison=True)
+        self.report.compared = tally
+
+    def _pass(self, spool: Spool, tally: Tally, *, is_comparison: bool) -> None:
+        """Write all items, or only compare them with Mesh's."""
+        dry_run = is_comparison or self._options.dry_run
+        failed: set[tuple[Kind, str]] = set()
+        activity = "Comparing" if dry_run else "Importing"
+
+        def record(kind: Kind, result: Result) -> None:
+            if result.outcome == "rejected" and kind in ("policy", "role", "auth-method"):
+                failed.add((kind, result.name))
+            is_lost = result.outcome in ("rejected", "conflict") and not is_comparison
+            if is_lost and kind == "entry" and result.name.startswith(f"{SERVICE_INTENTIONS}/"):
+                text = "some intentions are not imported, so Mesh may allow calls that Consul denies"
+                self.report.warnings += [] if text in self.report.warnings else [text]
+            result = result._replace(name=_shown(spool, kind, result.name))
+            tally.add(kind, result, explains=is_comparison)
+            if not is_comparison:
+                self._on_result(kind, result)
+            self._progress(f"{activity} {LABELS[kind]}", tally.counts[kind].total(), spool.counts[kind])
+
+        def importable(kind: Kind) -> Iterator[Item]:
+            for item in spool.items(kind):
+                # Without one of its policies a token could have more permissions, because that policy may deny.
+                missing = next((one for one in dependencies(item) if one in failed), None)
+                if item.skip:
+                    record(kind, Result(item.name, "skipped", item.skip))
+                elif missing is not None:
+                    reason = f"it needs the rejected {missing[0]} {_shown(spool, *missing)}"
+                    record(kind, Result(item.name, "rejected", reason))
+                else:
+                    yield item
+
+        for kind in spool.kinds:
+            overwrite = self._options.overwrite and not is_comparison
+            with writing_receipts(self._mesh, kind, () if dry_run else self._servers) as receipts:
+                for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
+                    receipts.add(result)
+                    record(kind, result)
+
+
+def _lost_auth_methods(spool: Spool) -> list[str]:
+    """Return the auth methods that the source's binding rules refer to, and that the source lacks."""
+    used = {name for rule in spool.items("binding-rule") for _, name in dependencies(rule)}
+    return sorted(used.difference(method.name for method in spool.items("auth-method")))
+
+
+def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:
+    """Return whether Consul lists the spool's objects of one kind, each with the same ModifyIndex."""
+    difference = sum(hash((item.name, item.index)) for item in spool.items(kind))
+
+    def subtract(name: str, index: int) -> bool:
+        nonlocal difference
+        difference -= hash((name, index))
+        return False
+
+    return not list(read_items(consul, kind, subtract)) and difference == 0
+
+
+def _shown(spool: Spool, kind: Kind, name: str) -> str:
+    known, name = spool.names.get((kind, name)), shown_name(kind, name)
+    return f"{known} ({name})" if known else name
+
+
+def failure_text(error: MeshError | OSError) -> str:
+    """Return the message for an error of `Import.run` or of a mirror's stream."""
+    if isinstance(error, OSError):
+        return f"cannot use a temporary file: {error.strerror or error}; set TMPDIR to a directory with free space"
+    return str(error).removesuffix(".")
