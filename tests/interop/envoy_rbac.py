@@ -46,6 +46,12 @@ def with_intentions(intentions, *, default_allow: bool) -> InboundListener:
     return inbound(source_rules(intentions), default_allow=default_allow)
 
 
+def request_bytes(method, target, headers, host) -> bytes:
+    """Return the head of an HTTP/1.1 request. Header values are bytes."""
+    lines = [f"{method} {target} HTTP/1.1".encode(), f"host: {host}".encode()]
+    return b"\r\n".join([*lines, *(name.encode() + b": " + value for name, value in headers), b"", b""])
+
+
 class EnvoyPolicies:
     """The clients of the listeners, which are numbered from 0."""
 
@@ -137,10 +143,8 @@ class EnvoyPolicies:
 
     def request(self, number, caller, method="GET", target="/", headers=(), host="api.example") -> HTTPResponse:
         """Return the response to a request. Header values are bytes."""
-        lines = [f"{method} {target} HTTP/1.1".encode(), f"host: {host}".encode()]
-        lines += [name.encode() + b": " + value for name, value in headers]
         with self._connect(number, caller) as sock, HTTPResponse(sock, method=method) as response:
-            sock.sendall(b"\r\n".join([*lines, b"", b""]))
+            sock.sendall(request_bytes(method, target, headers, host))
             response.begin()
             return response
 

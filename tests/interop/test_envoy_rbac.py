@@ -9,24 +9,27 @@ from dataclasses import replace
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from msgspec.structs import replace as changed
 
 from mesh.authz import Policy, SourceRule, source_rules
 from mesh.authz.peers import peer_caller, with_peers
 from mesh.authz.policy_rules import PolicyRule, PolicyRules
 from mesh.authz.rules import claims_in
 from mesh.ca.authority import load_signing_key
-from mesh.http.head import Origin, RequestHead
-from mesh.http.path import normalize_path
+from mesh.http.events import Rejected
+from mesh.http.head import Origin
+from mesh.http.receive_request import RequestReceiver
 from mesh.jwt.callers import Callers
 from mesh.jwt.rules import TokenRule
 from mesh.model.claims import claim_name
 from mesh.model.intention import Intention
+from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.model.permission import HOST, PATH, SOURCE_IP, Permission, ValueList
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization import at_port, stored_policy, with_policies
-from tests.interop.envoy_rbac import PEER, envoy_policies, inbound, with_intentions
+from tests.interop.envoy_rbac import PEER, envoy_policies, inbound, request_bytes, with_intentions
 from tests.mesh.resources.istio_rules import POLICY_NAMESPACE, PORTS, SERVICES, random_call, random_policy
 from tests.support.issuers import ISSUER, jwks, token
 from tests.support.needs import needs
@@ -83,8 +86,9 @@ def of_worker(listener, caller, method="GET", target="/", headers=(), host="api.
     policy = Policy(listener.intentions, default_allow=listener.default_allow, http=http, audit=listener.audit)
     if not http:
         return "allow" if policy.connection(caller, "127.0.0.1").allowed else "deny"
-    path, fields = normalize_path(target.encode()), tuple((name.encode(), value) for name, value in headers)
-    head = RequestHead(method.encode(), path, None, host.encode(), fields)
+    head = RequestReceiver().receive_data(request_bytes(method, target, headers, host))[0]
+    if isinstance(head, Rejected):
+        return head.status
     identified = Callers(listener.tokens, claims_in(listener.intentions)).identify(head, time.time())
     if identified.refusal is not None:
         return identified.refusal.status
@@ -161,13 +165,94 @@ def denying(attribute, *values):
 
 
 def test_every_spelling_of_a_path_a_host_an_address_and_a_claim_is_denied(tmp_path):
-    paths, hosts = denying(PATH, "/a%2Fb", "/é*", "/a|b", "/~x"), denying(HOST, "admin.example", "db:80")
+    by_path, hosts = denying(PATH, "/a%2Fb", "/é*", "/a|b", "/~x"), denying(HOST, "admin.example", "db:80")
     claims = denying(claim_name("", "level"), "7", "true")
-    calls = [(paths, WEB, "GET", one) for one in ("/a%2fb", "/a%2Fb", "/%c3%a9/x", "/a|b", "/%7ex", "/x/%2E%2e/~x")]
+    calls = [(by_path, WEB, "GET", one) for one in ("/a%2fb", "/a%2Fb", "/%c3%a9/x", "/a|b", "/%7ex", "/x/%2E%2e/~x")]
     calls += [(hosts, WEB, "GET", "/", (), one) for one in ("Admin.Example.", "admin.example.:81", "DB.:80")]
     calls += [(claims, WEB, "GET", "/", [bearer(iss="issuer", level=one)]) for one in (7, "7", True, [1, 7])]
     calls += [(denying(SOURCE_IP, one), WEB) for one in ("127.0.0.0/8", "::ffff:127.0.0.1")]
     assert compare(tmp_path, calls) == {403: len(calls)}
+
+
+def on_header(name, kind, value=""):
+    return {"headers": (NamedMatch(name, StringMatch(kind, value)),)}
+
+
+def listed(attribute, value):
+    return {"values": (ValueList(attribute, (value,)),)}
+
+
+def paths(*targets):
+    return [(one, ()) for one in targets]
+
+
+def values(name, *sent):
+    """Return requests with this header. A tuple of values repeats it."""
+    return [("/", [(name, value) for value in (one if isinstance(one, tuple) else (one,))]) for one in sent]
+
+
+# A condition, requests that Envoy decides exactly as a worker, and requests that it may deny in addition.
+ESCAPES = paths("/%C3%A9", "/%c3%a9", "/%C3%a9?q=%c3", "/x?q=%C3", "/x?q=%c3", "/%c4", "/x")
+BARS = paths("/a|b", "/a%7Cb", "/a%7cb")
+AGENTS = values("user-agent", b"curl", b"wget", b"curl (a, b)")
+AGENTS_TWICE = values("user-agent", (b"curl", b"wget"), (b"wget", b"curl"), (b"a", b"curl", b"b"))
+SPELLINGS = [
+    (on_header(":path", "prefix", "/%C3"), ESCAPES, paths("/%c3%")),
+    (on_header(":path", "contains", "%c3"), ESCAPES, ()),
+    (on_header(":path", "regex", "/%C3.*"), ESCAPES, ()),
+    (listed(":path", "/%C3%A9"), ESCAPES, ()),
+    (listed(PATH, "*A9"), ESCAPES, ()),
+    (listed(PATH, "/{*}/é"), paths("/a/%c3%a9", "/a%7C/%C3%A9", "/a/b"), ()),
+    ({"path": PathMatch("prefix", "/%C")}, ESCAPES, ()),
+    ({"path": PathMatch("regex", "/[^A-Z]+")}, ESCAPES, ()),
+    ({"path": PathMatch("regex", "/a[^/]+")}, [*BARS, *ESCAPES], ()),
+    ({"path": PathMatch("regex", r"/a\|b")}, ESCAPES, BARS),
+    ({"path": PathMatch("exact", "/a%7Cb")}, ESCAPES, BARS),
+    ({"path": PathMatch("exact", "/a|b%7C")}, (), paths("/a|b%7c", "/a|b|")),
+    (on_header(":path", "exact", "/a|b"), ESCAPES, BARS),
+    (on_header("x-role", "regex", "a.b"), values("x-role", b"a-b", b"ab"), values("x-role", "aéb".encode(), b"a\xffb")),
+    (on_header("x-role", "regex", "a.*"), values("x-role", b"ab", b"b"), values("x-role", b"a\xff")),
+    (on_header("x-role", "regex", "(?i)k"), values("x-role", b"K"), values("x-role", "\N{KELVIN SIGN}".encode())),
+    (on_header("x-role", "regex", r"\xe9"), (), values("x-role", "é".encode(), b"\xe9")),
+    (on_header("user-agent", "exact", "curl"), AGENTS, AGENTS_TWICE),
+    (on_header("user-agent", "regex", "^cu[a-z]+$"), AGENTS, AGENTS_TWICE),
+    (on_header("user-agent", "regex", "^a$|^curl$"), AGENTS, AGENTS_TWICE),
+    (listed("user-agent", "cu*"), AGENTS, AGENTS_TWICE),
+    (on_header("content-length", "exact", "0"), values("content-length", b"0"), values("content-length", b"00")),
+    (on_header("upgrade", "exact", "websocket"), (), [("/", [("connection", b"upgrade"), ("upgrade", b"WebSocket")])]),
+    (on_header("x-role", "present"), [("/", [("connection", b"x-role"), ("x-role", b"a")])], ()),
+    (on_header("x-request-id", "present"), (), values("x-request-id", (), b"a")),
+    (on_header("x-forwarded-proto", "prefix", "http"), (), values("x-forwarded-proto", (), b"http", b"ftp")),
+    (listed("x-forwarded-proto", "*"), (), values("x-forwarded-proto", (), b"http")),
+    (on_header("x-forwarded-client-cert", "present"), (), values("x-forwarded-client-cert", (), b"By=a")),
+    (on_header("x-envoy-max-retries", "present"), (), values("x-envoy-max-retries", (), b"1")),
+]
+
+
+def with_condition(condition):
+    """Yield listeners that allow and that deny by a condition, and by its opposite."""
+    permission = Permission("allow", **condition)
+    opposite = changed(
+        permission,
+        headers=tuple(changed(one, match=changed(one.match, invert=True)) for one in permission.headers),
+        values=tuple(changed(one, negated=True) for one in permission.values),
+    )
+    for one in dict.fromkeys((permission, opposite)):
+        yield inbound([SourceRule("*", None, (one,))], default_allow=False)
+        yield inbound([SourceRule("*", None, (changed(one, action="deny"),))], default_allow=True)
+
+
+def test_no_spelling_of_a_request_makes_envoy_allow_what_a_worker_denies(tmp_path):
+    cases = [(listener, *requests) for condition, *requests in SPELLINGS for listener in with_condition(condition)]
+    wrong = []
+    with envoy_policies(tmp_path, [listener for listener, _, _ in cases]) as envoy:
+        for number, (listener, exact, doubtful) in enumerate(cases):
+            for request in (*exact, *doubtful):
+                call = listener, ServiceRef(""), "GET", *request
+                wanted, found = of_worker(*call), of_envoy(envoy, number, *call)
+                if found != wanted and (request in exact or found == "allow"):
+                    wrong.append((listener.intentions[0].permissions, request, found))
+    assert wrong == []
 
 
 def test_jwts_are_verified_alike(tmp_path):

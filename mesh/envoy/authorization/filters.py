@@ -4,16 +4,16 @@ The listener names them, and ECDS delivers their configurations. Every listener 
 are, so a change of the rules does not drain its connections. A listener accepts nothing until its rules have arrived.
 """
 
-import json
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
 from mesh.envoy.authorization.callers import CallerConditions, Cluster
 from mesh.envoy.authorization.denials import Denial, Denials
+from mesh.envoy.authorization.header_script import header_script
 from mesh.envoy.authorization.jwt import jwt_authentication, unverified_jwt
 from mesh.envoy.authorization.logic import Condition, any_of, negation
-from mesh.envoy.authorization.requests import REPEATED, RequestConditions
+from mesh.envoy.authorization.requests import RequestConditions
 from mesh.envoy.authorization.server_first import admitted_identities
 from mesh.envoy.builder import Builder
 from mesh.envoy.proto import discovered_filter, present, typed
@@ -23,21 +23,6 @@ from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 
 DEFAULT_RULE: Final = "none"  # the name of the RBAC policy that stands for the default policy
 _LISTENERS_CACHED_MAX: Final = 512  # a change of endpoints renders a proxy again, with the same rules
-
-# Envoy has no filter that detects a repeated header, or that treats `_` in a name as `-` as many applications do.
-_HEADER_SCRIPT: Final = """\
-local reserved = {%s}
-function envoy_on_request(handle)
-  local headers, seen = handle:headers(), {}
-  for name in pairs(headers) do
-    if seen[name] then handle:streamInfo():dynamicMetadata():set("%s", name, true) end
-    seen[name] = true
-  end
-  for name in pairs(seen) do
-    if reserved[name] or reserved[(name:gsub("_", "-"))] then headers:remove(name) end
-  end
-end
-"""
 
 
 def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -> list[Json]:
@@ -76,6 +61,8 @@ def _configurations(
     tokens = config.tokens if http else ()
     told = {name for rule in tokens for name in (rule.payload_header, *dict(rule.claim_headers)) if name}
     taken = {place.name for rule in tokens if not rule.keeps for place in rule.places if place.kind == "header"}
+    if any(place.kind == "query" for rule in tokens for place in rule.places):
+        taken.add(":path")  # a worker's rules see the query without its JWTs
     callers = CallerConditions(clusters, approximations)
     requests = RequestConditions(approximations, told | taken, is_edge=is_edge)
     denials = list(Denials(config, callers, requests, http=http))
@@ -89,19 +76,13 @@ def _configurations(
     if not http:
         rbac = typed("filters.network.rbac.v3.RBAC", {"stat_prefix": "connect_authz", **rules})
         return {"rbac": rbac}, frozenset(approximations)
-    script = {"default_source_code": _header_script(told)} if told or requests.tests_header_values else {}
+    script = {"default_source_code": header_script(told)} if told or requests.needs_script else {}
     jwt = jwt_authentication(tokens, routes_by_claims=bool(config.route_claims))
     return {
         "headers": typed("filters.http.lua.v3.Lua", script),
         "jwt": typed("filters.http.jwt_authn.v3.JwtAuthentication", jwt),
         "rbac": typed("filters.http.rbac.v3.RBAC", rules),
     }, frozenset(approximations)
-
-
-def _header_script(reserved: Iterable[str]) -> Json:
-    """Return a script that marks repeated headers, and removes those that only the JWT filter may set."""
-    table = ", ".join(f"[{json.dumps(name)}] = true" for name in sorted(reserved))
-    return {"inline_string": _HEADER_SCRIPT % (table, REPEATED)}
 
 
 def _denying(denials: Iterable[Denial]) -> Json | None:

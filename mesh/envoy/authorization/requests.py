@@ -5,17 +5,26 @@ does not, so the request is denied.
 """
 
 import re
+import string
 from collections.abc import Iterable
 from ipaddress import IPv6Network, ip_network
-from typing import Final
+from typing import Final, cast
 
 from mesh.authz.value_lists import ANY_SEGMENTS, ONE_SEGMENT, is_template, rule_path
 from mesh.envoy.authorization.claims import claim_condition, has_metadata
+from mesh.envoy.authorization.header_script import (
+    ESCAPED_BY_ENVOY,
+    PATH_SPELLINGS,
+    REPEATED,
+    SPELLED,
+    TARGET_SPELLINGS,
+)
 from mesh.envoy.authorization.logic import (
     Condition,
     all_of,
     any_of,
     around,
+    either,
     literal,
     negated_if,
     negation,
@@ -24,18 +33,28 @@ from mesh.envoy.authorization.logic import (
 )
 from mesh.envoy.resources import Approximation, Json
 from mesh.model.claims import claim_in_words, claim_of
-from mesh.model.match import NamedMatch, PathMatch, StringMatch
-from mesh.model.permission import HOST, PATH, REMOTE_IP, SOURCE_IP, Permission, ValueList
-
-REPEATED: Final = "mesh.repeated_headers"  # the metadata in which `header_script` marks them
+from mesh.model.match import NamedMatch, PathMatch, StringKind, StringMatch
+from mesh.model.permission import HOST, METHOD, PATH, REMOTE_IP, SOURCE_IP, Permission, ValueList
 
 _AUTHORITY: Final = ":authority"
 _HOST_HEADERS: Final = ("host", _AUTHORITY, HOST)
-_CONSUMED_HEADERS: Final = ("expect", "transfer-encoding")  # by Envoy's codec
+_TARGET: Final = ":path"
+_UNSEEN_HEADERS: Final = ("expect", "transfer-encoding", "max-forwards")  # Envoy consumes two, and a worker counts down
+# Envoy sets or removes these before RBAC runs. At the edge, so does a worker.
+_REWRITTEN_HEADER: Final = re.compile("x-request-id|x-forwarded-client-cert|x-envoy-(?!external-address$).*")
+_ADDED_HEADER: Final = "x-forwarded-proto"  # if it is missing
+# Envoy's codec joins the values of these with commas, so the script cannot see that they were repeated.
+_JOINED_HEADER: Final = re.compile(
+    "accept(-encoding)?|access-control-request-.*|authentication|authorization|cache-control|cdn-loop|"
+    "content-(encoding|type)|grpc-(accept-encoding|timeout)|if-.*|origin|pragma|proxy-status|referer|user-agent|via|"
+    "x-client-trace-id|x-envoy-.*|x-forwarded-(for|host|port|proto)|x-request-id"
+)
+_CANONICAL_VALUES: Final = {"content-length": "0|[1-9][0-9]*", "upgrade": "websocket"}  # a worker's rules see no others
 _ANY_PORT: Final = r"\.*(?::[^:\]]*)?"
-_UNICODE_PATTERN: Final = re.compile(r"[^\x00-\x7f]|\\[pP]|\\x\{")  # Envoy's RE2 reads bytes
-_PATH_PIECE: Final = re.compile(r"%[0-9A-F]{2}|.", re.DOTALL)
-_ESCAPED_BY_ENVOY: Final = '"<>^`{|}'
+# Envoy's RE2 reads bytes, and a worker's reads characters.
+_UNICODE_PATTERN: Final = re.compile(r"[^\x00-\x7f]|\\[pP]|\\x[{89a-fA-F]|\\[23][0-7]{2}")
+_MATCHES_NON_ASCII: Final = re.compile(r"(?<!\\)(?:\\\\)*(?:\.|\[:?\^|\\[CDSW]|\(\?[a-zA-Z]*i)")
+_ESCAPE_OR_ESCAPED: Final = re.compile(f"[%{re.escape(''.join(ESCAPED_BY_ENVOY.values()))}]")
 _REPEATED_HEADER: Final = Approximation(
     "a rule that tests a header's value", "a request that repeats the header is denied wherever the value might decide"
 )
@@ -53,17 +72,17 @@ class RequestConditions:
     """
 
     def __init__(self, approximations: set[Approximation], removed_headers: Iterable[str], *, is_edge: bool) -> None:
-        self.tests_header_values = False  # so far; the conditions then need the metadata `REPEATED`
+        self.needs_script = False  # whether the conditions so far read the metadata of `header_script`
         self._approximations = approximations
-        self._removed = frozenset((*_CONSUMED_HEADERS, *removed_headers))
+        self._removed = frozenset((*_UNSEEN_HEADERS, *removed_headers))
         self._is_edge = is_edge
 
     def matching(self, permission: Permission) -> Condition:
         """Return the condition that a request matches the permission."""
-        is_deny, methods = permission.action != "allow", permission.methods
+        is_deny, methods = permission.action != "allow", [StringMatch("exact", one) for one in permission.methods]
         return all_of(
             (
-                any_of(header(":method", string_match={"exact": one}) for one in methods) if methods else True,
+                any_of(self._value(METHOD, one, broad=is_deny) for one in methods) if methods else True,
                 True if permission.path is None else self._path(permission.path, broad=is_deny),
                 *(self._named(one, broad=is_deny != one.match.invert) for one in permission.headers),
                 *(self._listed(one, broad=is_deny != one.negated) for one in permission.values),
@@ -75,16 +94,51 @@ class RequestConditions:
         return broad
 
     def _path(self, match: PathMatch, *, broad: bool) -> Condition:
-        if match.kind != "regex":
-            value = rule_path(match.value)
-            if match.kind == "segment":
-                return any_of((_path("exact", value.rstrip("/")), _path("prefix", value.rstrip("/") + "/")))
-            return _path(match.kind, value)
-        if _UNICODE_PATTERN.search(match.value):
-            return self._unsupported(f"the Unicode expression {match.value!r} in a rule", broad=broad)
-        # Envoy keeps the case of a percent-encoded byte.
-        patterns = (match.value, f"(?i:{match.value})") if broad and "%" in match.value else (match.value,)
-        return any_of({"url_path": {"path": regex(one)}} for one in patterns)
+        if match.kind == "regex":
+            return self._path_matches(regex(match.value), broad=broad)
+        value = rule_path(match.value)
+        if match.kind != "segment":
+            return self._literal_path(match.kind, value, broad=broad)
+        ways = ("exact", value.rstrip("/")), ("prefix", value.rstrip("/") + "/")
+        return any_of(self._literal_path(kind, text, broad=broad) for kind, text in ways)
+
+    def _listed_path(self, value: str, *, broad: bool) -> Condition:
+        if is_template(value):
+            wildcards, segments = {ONE_SEGMENT: "[^/]+", ANY_SEGMENTS: ".*"}, rule_path(value).split("/")
+            matcher = regex("/".join(wildcards.get(one) or literal(one) for one in segments))
+            if any(_ESCAPE_OR_ESCAPED.search(one) for one in segments if one not in wildcards):
+                return self._path_matches(matcher, broad=broad)
+            return {"url_path": {"path": matcher}}
+        if value.startswith("*"):
+            return self._literal_path("suffix", rule_path("/-" + value[1:]).removeprefix("/-"), broad=broad)
+        return self._literal_path(*split_wildcard(rule_path(value)), broad=broad)
+
+    def _literal_path(self, kind: str, text: str, *, broad: bool) -> Condition:
+        if not text:
+            return kind != "exact"
+        may_start_in_escape = kind == "suffix" and text[0] in string.hexdigits
+        if may_start_in_escape or _ESCAPE_OR_ESCAPED.search(text):
+            return self._path_matches({kind: text}, broad=broad)
+        return {"url_path": {"path": {kind: text}}}
+
+    def _path_matches(self, matcher: Json, *, broad: bool, with_query: bool = False) -> Condition:
+        """Return the condition that any spelling of the path matches if `broad`, and otherwise that all do."""
+        pattern = matcher.get("safe_regex", {}).get("regex")
+        text = literal(next(iter(matcher.values()))) if pattern is None else pattern
+        if pattern is not None and _UNICODE_PATTERN.search(pattern):
+            return self._unsupported(f"the Unicode expression {pattern!r} in a rule", broad=broad)
+        has_escape = any(one in text.upper() for one in ESCAPED_BY_ENVOY)
+        if has_escape and any(literal(one) in text for one in ESCAPED_BY_ENVOY.values()):
+            return self._unsupported(f"the path {text!r}, with both escaped and bare delimiters", broad=broad)
+        self.needs_script = True
+        keys = TARGET_SPELLINGS if with_query else PATH_SPELLINGS
+        spelled = [has_metadata(SPELLED, (key,), {"string_match": matcher}) for key in keys]
+        is_invalid = negation(has_metadata(SPELLED, keys[:1], {"present_match": True}))
+        return either(
+            {"url_path": {"path": {"contains": "%"}}},
+            any_of((*spelled, is_invalid)) if broad else all_of(spelled),
+            header(_TARGET, string_match=matcher) if with_query else {"url_path": {"path": matcher}},
+        )
 
     def _named(self, named: NamedMatch, *, broad: bool) -> Condition:
         match, claim = named.match, claim_of(named.name)
@@ -97,22 +151,44 @@ class RequestConditions:
                 )
             return negated_if(found, negated=match.invert)
         name = _AUTHORITY if named.name in _HOST_HEADERS else named.name
-        if name in self._removed:
+        if self._is_unseen(name):
             return self._unsupported(f"a rule that tests the header {name}", broad=broad) != match.invert
-        is_present = header(name, present_match=True)
         if match.kind == "present":
-            return negated_if(is_present, negated=match.invert)
+            return negated_if(self._presence(name, broad=broad), negated=match.invert)
         found = self._every_value(name, self._value(name, match, broad=broad), broad=broad)
-        return all_of((is_present, negation(found))) if match.invert else found
+        return all_of((self._presence(name, broad=not broad), negation(found))) if match.invert else found
+
+    def _is_unseen(self, name: str) -> bool:
+        """Return whether RBAC cannot see a header as a worker's rules do."""
+        return name in self._removed or (not self._is_edge and _REWRITTEN_HEADER.fullmatch(name) is not None)
+
+    def _presence(self, name: str, *, broad: bool) -> Condition:
+        if name == _ADDED_HEADER and not self._is_edge and not broad:
+            return self._unsupported(f"a rule that requires the header {name}", broad=False)
+        return header(name, present_match=True)
 
     def _value(self, name: str, match: StringMatch, *, broad: bool) -> Condition:
-        if match.kind != "regex":
-            if broad and name == _AUTHORITY:
-                return _host(match.kind, match.value)
-            return header(name, string_match={match.kind: match.value, "ignore_case": match.ignore_case})
+        if match.kind == "regex":
+            return self._expression(name, match, broad=broad)
+        if broad and name == _AUTHORITY:
+            return _host(match.kind, match.value)
+        # A worker rejects a method in lower case. Envoy forwards it over HTTP/2, and some applications accept it.
+        matcher = {match.kind: match.value, "ignore_case": match.ignore_case or (broad and name == METHOD)}
+        if name == _TARGET:
+            return self._path_matches(matcher, broad=broad, with_query=True)
+        if broad and _JOINED_HEADER.fullmatch(name):
+            pattern = around(match.kind, literal(match.value))
+            return header(name, string_match=_any_item(f"(?i:{pattern})" if match.ignore_case else pattern))
+        return header(name, string_match=matcher)
+
+    def _expression(self, name: str, match: StringMatch, *, broad: bool) -> Condition:
+        if name == _TARGET:
+            return self._path_matches(regex(match.value), broad=broad, with_query=True)
         if _UNICODE_PATTERN.search(match.value):
             unknown = self._unsupported(f"the Unicode expression {match.value!r} in a rule", broad=broad)
             return all_of((unknown, header(name, present_match=True)))
+        if not name.startswith(":"):
+            return _header_expression(name, match.value, broad=broad)
         if not broad or name != _AUTHORITY:
             return header(name, string_match=regex(match.value))
         # An expression that is anchored at its end cannot be extended by a port, so any port matches then.
@@ -125,10 +201,16 @@ class RequestConditions:
         """Extend a test of one value to a repeated header, which Envoy matches in a way that depends on its version."""
         if name.startswith(":"):
             return found
-        self.tests_header_values = True
+        self.needs_script = True
         self._approximations.add(_REPEATED_HEADER)
-        is_repeated = has_metadata(REPEATED, (name,), {"bool_match": True})
-        return any_of((found, is_repeated)) if broad else all_of((found, negation(is_repeated)))
+        doubts = [has_metadata(REPEATED, (name,), {"bool_match": True})]
+        if name in _CANONICAL_VALUES:
+            doubts.append(_unlike(name, _CANONICAL_VALUES[name]))
+        if broad:
+            return any_of((found, *doubts))
+        if _JOINED_HEADER.fullmatch(name):
+            doubts.append(_is_joined(name))
+        return all_of((self._presence(name, broad=False), found, negation(any_of(doubts))))
 
     def _listed(self, wanted: ValueList, *, broad: bool) -> Condition:
         name, claim = wanted.attribute, claim_of(wanted.attribute)
@@ -139,17 +221,18 @@ class RequestConditions:
             field = "remote_ip" if name == REMOTE_IP and self._is_edge else "direct_remote_ip"
             found = any_of({field: _network(one)} for one in wanted.values)
         elif name == PATH:
-            found = any_of(map(_listed_path, wanted.values))
+            found = any_of(self._listed_path(one, broad=broad) for one in wanted.values)
         elif name == HOST or (broad and name in _HOST_HEADERS):
             found = any_of(_host(kind, text) for kind, text in values)
-        elif name in self._removed:
+        elif self._is_unseen(name):
             found = self._unsupported(f"a rule that tests the header {name}", broad=broad)
         else:
             name = _AUTHORITY if name in _HOST_HEADERS else name
             if "*" in wanted.values:
-                found = header(name, present_match=True)
+                found = self._presence(name, broad=broad)
             else:
-                found = any_of(header(name, string_match={kind: text}) for kind, text in values)
+                matches = (StringMatch(cast(StringKind, kind), text) for kind, text in values)
+                found = any_of(self._value(name, one, broad=broad) for one in matches)
                 found = self._every_value(name, found, broad=broad)
         return negated_if(found, negated=wanted.negated)
 
@@ -171,29 +254,31 @@ def _host(kind: str, text: str) -> Condition:
     return header(_AUTHORITY, string_match=regex(f"(?i){pattern}"))
 
 
-def _path_pattern(path: str) -> str:
-    """Return the pattern for the spellings that a normalized path has after Envoy's own normalization."""
-
-    def spellings(piece: str) -> str:
-        if piece in _ESCAPED_BY_ENVOY:
-            return f"(?i:{literal(piece)}|%{ord(piece):X})"
-        return f"(?i:{piece})" if len(piece) > 1 else literal(piece)
-
-    return "".join(map(spellings, _PATH_PIECE.findall(path)))
-
-
-def _path(kind: str, text: str) -> Condition:
-    if not text:
-        return kind != "exact"
-    pattern = _path_pattern(text)
-    return {"url_path": {"path": {kind: text} if pattern == literal(text) else regex(around(kind, pattern))}}
+def _header_expression(name: str, pattern: str, *, broad: bool) -> Condition:
+    """Return the condition that a header's value matches a regular expression."""
+    found, doubts = header(name, string_match=regex(pattern)), []
+    # `.*` matches the same UTF-8 in bytes as in characters. A worker's broad test also accepts invalid UTF-8.
+    if _MATCHES_NON_ASCII.search(re.sub(r"(?<!\\)\.\*", "", pattern) if broad else pattern):
+        doubts.append(_unlike(name, r"[\x00-\x7f]*"))
+    if not broad:
+        return all_of((found, negation(any_of(doubts))))
+    if _JOINED_HEADER.fullmatch(name):
+        item = re.sub(r"^\^|(?<!\\)\$$", "", pattern)
+        is_anchored = re.search(r"(?<!\[)\^|\$|\\[AzQ]", item)  # it then cannot be a part of a longer expression
+        doubts.append(_is_joined(name) if is_anchored else header(name, string_match=_any_item(item)))
+    return any_of((found, *doubts))
 
 
-def _listed_path(value: str) -> Condition:
-    if is_template(value):
-        wildcards = {ONE_SEGMENT: "[^/]+", ANY_SEGMENTS: ".*"}
-        pattern = "/".join(wildcards.get(one) or _path_pattern(one) for one in rule_path(value).split("/"))
-        return {"url_path": {"path": regex(pattern)}}
-    if value.startswith("*"):
-        return _path("suffix", rule_path("/-" + value[1:]).removeprefix("/-"))
-    return _path(*split_wildcard(rule_path(value)))
+def _unlike(name: str, pattern: str) -> Condition:
+    """Return the condition that a header is present, and that its value does not match a pattern."""
+    return all_of((header(name, present_match=True), negation(header(name, string_match=regex(pattern)))))
+
+
+def _is_joined(name: str) -> Condition:
+    """Return the condition that Envoy may have joined several values. It puts no space after the comma."""
+    return header(name, string_match=regex(r".*,[^ \t].*"))
+
+
+def _any_item(pattern: str) -> Json:
+    """Return a `StringMatcher` for a value that matches a pattern, or that may have been joined from one that does."""
+    return regex(f"(?:.*,)?(?:{pattern})(?:,.*)?")

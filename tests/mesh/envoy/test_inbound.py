@@ -63,3 +63,17 @@ def test_an_access_log_keeps_its_statuses_and_replaces_the_operators_that_envoy_
     bounds = [[one["status_code_filter"]["comparison"]["value"]["default_value"] for one in run] for run in runs]
     assert bounds == [[0, 0], [500, 501]]
     assert "SOURCE_SERVICE" in str(resources.approximations)
+
+
+@pytest.mark.parametrize(("action", "ignores_case"), [("allow", False), ("deny", True)])
+def test_only_a_deny_matches_a_method_in_lower_case(action, ignores_case):
+    rules = policies(rendered("http", SourceRule("*", None, (Permission(action, methods=("DELETE",)),))))
+    assert str({"exact": "DELETE", "ignore_case": ignores_case}) in str(rules)
+
+
+@pytest.mark.parametrize(("prefix", "needs_script"), [("/admin", False), ("/caf%C3%A9", True)])
+def test_a_path_prefix_runs_the_script_only_if_it_has_several_spellings(prefix, needs_script):
+    resources = rendered("http", SourceRule("*", None, (Permission("allow", PathMatch("prefix", prefix)),)))
+    assert (
+        "default_source_code" in resources.extensions["public_listener/http_headers"]["typed_config"]
+    ) == needs_script
