@@ -23,7 +23,9 @@ class Callers:
     def allow(self, caller: Service, names: Sequence[str], targets: Iterable[Target], tls: Field, at: Field) -> None:
         """Allow a caller to reach these targets. `names` are those that its certificate probably had."""
         for target in targets:
-            if target.node is not None and self._admits(target.service, caller, names, at):
+            if target.node is not None and not target.node.listeners:
+                self._report.warn(at, f"a route leads to {target.node.name}, which has no listener, so its calls fail")
+            elif target.node is not None and self._admits(target.service, caller, names, at):
                 with self._report.catching():
                     self._originate(target.node, tls)
                     self._sources.setdefault(target.service, set()).add(caller.catalog_name)
@@ -43,7 +45,7 @@ class Callers:
     def add_intentions(self, service: Service, origin: Field) -> None:
         """Add the intentions of a service, which deny all other callers."""
         name, sources = service.catalog_name, sorted(self._sources.get(service, ()))
-        if not sources:
+        if not sources and service in self._destinations:
             self._report.warn(origin, f"nothing in the input has {name} as a backend, so intentions deny all callers")
         rules = [*({"Name": one, "Action": "allow"} for one in sources), {"Name": "*", "Action": "deny"}]
         body = {"Kind": "service-intentions", "Name": name, "Sources": rules}
@@ -105,6 +107,28 @@ def aws_entry(namespace: str) -> Json:
     ports = [{"number": 443, "name": "tls", "protocol": "TLS"}]
     spec = {"hosts": [_AWS_HOSTS], "exportTo": ["."], "resolution": "DYNAMIC_DNS", "ports": ports}
     return resource(NETWORKING, "ServiceEntry", "aws-apis", namespace, spec)
+
+
+def closed_node(node: Node, others: Iterable[Node], report: Report) -> Json | None:
+    """Return the policy that denies all calls to a node without listeners. Raises Unconvertible.
+
+    Intentions are not enough: such a node needs no service discovery, so the name of its service is a guess.
+    """
+    if node.listeners or node.selector is None:
+        return None
+    for other in (one for one in others if one.listeners and one.namespace == node.namespace):
+        if other.selector is not None and node.selector.items() <= other.selector.items():
+            raise Unconvertible(
+                node.resource.origin,
+                f"{node.name} has no listener, but its labels also select the workloads of {other.name}; tell them "
+                f"apart with -service {node.name}=NAME or with their podSelector",
+            )
+    report.warn(
+        node.resource.origin,
+        f"{node.name} has no listener, so all calls to it are denied; add one if a load balancer calls it directly",
+    )
+    spec = {"selector": {"matchLabels": node.selector} if node.selector else None, "action": "DENY", "rules": [{}]}
+    return resource("security.istio.io/v1", "AuthorizationPolicy", manifest_name(node.name), node.namespace, spec)
 
 
 def peer_authentication(node: Node) -> Json | None:

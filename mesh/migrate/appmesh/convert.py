@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from mesh.migrate.appmesh.access import NETWORKING, Callers, aws_entry, peer_authentication, sidecar
+from mesh.migrate.appmesh.access import NETWORKING, Callers, aws_entry, closed_node, peer_authentication, sidecar
 from mesh.migrate.appmesh.destinations import add_destination, service_defaults
 from mesh.migrate.appmesh.gateways import Gateway, parent_of, read_gateway
 from mesh.migrate.appmesh.inventory import Inventory, Options, Reference, Resource
@@ -59,9 +59,12 @@ class _Converter:
         self._reader = RouteReader(inventory, nodes, options, report)
         self._routings: dict[Resource, Routing] = {}
         self._destinations: dict[Service, list[Node]] = {}
+        self._unreachable: dict[Service, Field] = {}  # of nodes without listeners and virtual services without routes
         for node in self._nodes:
             if node.listeners:
                 self._destinations.setdefault(node.service, []).append(node)
+            else:
+                self._unreachable.setdefault(node.service, node.resource.origin)
         self._callers = Callers(self._destinations, report)
 
     def run(self) -> bool:
@@ -76,8 +79,9 @@ class _Converter:
         for nodes in self._destinations.values():
             add_destination(nodes, self._callers.origination, self._report)
             self._callers.add_intentions(nodes[0].service, nodes[0].resource.origin)
-        for service, origin in {one.service: one.resource.origin for one in self._routings.values()}.items():
-            if service not in self._destinations and self._callers.has_callers(service):
+        called = (one for one in self._routings.values() if self._callers.has_callers(one.service))
+        for service, origin in (self._unreachable | {one.service: one.resource.origin for one in called}).items():
+            if service not in self._destinations and not service.is_external:
                 self._callers.add_intentions(service, origin)
         plaintext = (one for node in self._nodes if node.selector is not None for one in node.listeners)
         if first := next((one for one in plaintext if not one.is_strict), None):
@@ -85,6 +89,12 @@ class _Converter:
                 first.field,
                 "Mesh requires mTLS on this and every other listener; put a gateway in front of the services that "
                 "callers outside the mesh use, such as a load balancer",
+            )
+        if first := next((one for node in self._nodes if node.selector is not None for one in node.listeners), None):
+            self._report.note(
+                first.field,
+                "intentions apply to all ports of a service; register only the ports of this and the other listeners, "
+                "or limit callers to them with an AuthorizationPolicy",
             )
         self._report_unused_flags()
         return True
@@ -110,7 +120,10 @@ class _Converter:
         for one in self._inventory.of_kind("virtualService"):
             with self._report.catching():
                 routing = self._reader.routing(one)
-                if self._report.unread(one.spec) or not routing.routes:
+                if self._report.unread(one.spec):
+                    continue
+                if not routing.routes:
+                    self._unreachable.setdefault(routing.service, one.origin)
                     continue
                 first = first_of.setdefault(routing.service, routing)
                 if first.routes != routing.routes:
@@ -205,6 +218,7 @@ class _Converter:
                     self._report.note(origin, f"{title} has no proxy, so its backends and its log are ignored")
                 continue
             scope, strict = sidecar(node, self._backends(node), drops_egress=drops_egress), peer_authentication(node)
+            closed = closed_node(node, self._nodes, self._report)
             key, settings = (node.namespace, *sorted(node.selector.items())), [scope["spec"], bool(strict)]
             first, first_settings = first_of.setdefault(key, (node, settings))
             if settings != first_settings:
@@ -217,6 +231,8 @@ class _Converter:
                 self._report.add(scope, origin, f"The backends of {title}, and the mesh's egress filter")
                 if strict:
                     self._report.add(strict, origin, title)
+                if closed:
+                    self._report.add(closed, origin, f"{title} has no listener")
                 if node.has_access_log:
                     self._report.add(_telemetry(manifest_name(node.name), node.namespace, node.selector), origin, title)
             if drops_egress and node.namespace not in with_aws:

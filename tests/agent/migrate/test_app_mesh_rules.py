@@ -188,3 +188,21 @@ def test_a_node_that_may_be_external_and_unused_flags_are_reported():
     warnings = "\n".join(reported(converted(node("web"), other, **flags), "warning"))
     assert re.findall(r"pass -external (\S+)", warnings) == ["docs.example.dev"]
     assert re.findall(r"-\w+ (\S+) matches nothing", warnings) == ["wbe", "docs.example", "Zone"]
+
+
+def test_a_node_without_listeners_denies_all_callers_even_if_a_route_leads_to_it():
+    output = converted(node("web", "api"), node("batch", listeners=[]), *routed("api", route({}, batch=1)))
+    assert allowed(output, "batch") == []
+    policy = manifests(output)["AuthorizationPolicy batch"]
+    assert policy == {"selector": {"matchLabels": {"app": "batch"}}, "action": "DENY", "rules": [{}]}
+    assert any("a route leads to batch" in one for one in reported(output, "warning"))
+
+
+def test_a_node_without_listeners_cannot_share_the_workloads_of_one_with_them():
+    documents = node("api"), node("job", listeners=[], serviceDiscovery={"dns": {"hostname": "api.shop.local"}})
+    assert converted(*documents).manifests == ()
+    assert allowed(converted(*documents, services={"job": "job"}), "job") == []
+
+
+def test_a_virtual_service_without_routes_denies_all_callers():
+    assert allowed(converted(node("web", "api"), *routed("api")), "api") == []
