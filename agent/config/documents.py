@@ -219,6 +219,7 @@ _SUSPECTS = (
     (("YAML", "TOML"), re.compile(r"^[ \t]*\xa0|[:=,] *\xa0", re.MULTILINE), "a no-break space"),
     (("YAML", "TOML"), re.compile(r"^```", re.MULTILINE), "a Markdown code fence"),
     (("YAML", "TOML"), re.compile(r"[:=,\[{] *[\u2018\u2019\u201c\u201d\u201e]"), "curly quotes"),
+    (("YAML",), re.compile(r"[:-] \{\w+\}[^\s,\]}]"), "a placeholder in braces; replace it with a value"),
 )
 
 # Containers mount each Secret here as a directory with one file per key.

@@ -81,7 +81,7 @@ def _documents(file: str, data: bytes, losses: list[Loss]) -> Iterator[Field]:
     for source, lines_before in split_documents(text):
         aliases.refill(len(source))
         try:
-            value = _parsed(source, aliases)
+            value = _parsed(source, aliases, lines_before)
         except MisplacedYaml as error:
             losses.append(Loss(file, lines_before + max(error.line, 1), "", error.problem, "error"))
             continue
@@ -95,7 +95,7 @@ def _documents(file: str, data: bytes, losses: list[Loss]) -> Iterator[Field]:
                 losses.append(Loss(*one.place, "a resource must be an object", "error"))
 
 
-def _parsed(source: str, aliases: AliasBudget) -> object:
+def _parsed(source: str, aliases: AliasBudget, lines_before: int) -> object:
     """Parse JSON or YAML. A local tag, such as CloudFormation's `!Ref x`, becomes `{"!Ref": "x"}`."""
     try:
         if source.lstrip()[:1] in ("{", "["):
@@ -105,7 +105,7 @@ def _parsed(source: str, aliases: AliasBudget) -> object:
     try:
         value = read_yaml(source, aliases=aliases, local_tags=True)
     except MisplacedYaml as error:
-        problem = f"{error.problem}{suspicion(source, 'YAML')}"
+        problem = error.problem + suspicion("\n" * lines_before + source, "YAML")
         raise template_in_unparsed(source) or MisplacedYaml(problem, error.line, error.column) from None
     if template := template_in_parsed(source, controls_access=False):
         raise template

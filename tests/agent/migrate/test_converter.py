@@ -55,3 +55,8 @@ def test_nothing_is_written_beside_an_unreadable_document() -> None:
 def test_a_file_name_cannot_end_its_comment() -> None:
     output = convert_files({"a\u2028Kind: x": b"name: api\nports: [{protocol: tcp}]\n"}, defaults)
     assert output.text.startswith("# From a?Kind: x:1\n")
+
+
+def test_a_placeholder_is_named_with_its_line_in_the_file() -> None:
+    (loss,) = losses_of("name: api\n---\nname: {SERVICE}-v2\n")
+    assert "line 3 has a placeholder in braces" in loss
