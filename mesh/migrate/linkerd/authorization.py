@@ -69,7 +69,7 @@ def _attach(inputs: Inputs, route: Resource, servers: Mapping[Resource, Server])
         with inputs.report.catching():
             if parent["namespace"].text(route.namespace) != route.namespace:
                 raise Unconvertible(parent["namespace"], "Linkerd attaches a route only to a Server in its namespace")
-            server = servers[inputs.find(POLICY_GROUP, "Server", route.namespace, parent["name"])]
+            server = servers[inputs.target(POLICY_GROUP, "Server", route, parent["name"])]
             if server.protocol == "tcp" or (server.protocol == "grpc") != (route.kind == "GRPCRoute"):
                 inputs.report.warn(parent, f"Linkerd ignores the {route.kind} because of the Server's proxyProtocol")
                 continue
@@ -95,7 +95,7 @@ def _grant(inputs: Inputs, resource: Resource, servers: Mapping[Resource, Server
         target = resource.spec["server"].required()
         if target["name"]:
             target["selector"].take()  # Linkerd ignores it too
-            found = [servers[inputs.find(POLICY_GROUP, "Server", resource.namespace, target["name"])]]
+            found = [servers[inputs.target(POLICY_GROUP, "Server", resource, target["name"])]]
         else:
             selector = read_selector(target["selector"].required())
             found = [one for one in local if selector.selects(one.resource.labels)]
@@ -122,7 +122,7 @@ def _target(inputs: Inputs, policy: Resource, target: Field) -> Resource | None:
     kind = target["kind"].required().choice("Server", "HTTPRoute", "GRPCRoute", "Namespace")
     if kind != "Namespace":
         group = target["group"].required().choice(POLICY_GROUP, GATEWAY_GROUP)
-        return inputs.find(group, kind, policy.namespace, target["name"])
+        return inputs.target(group, kind, policy, target["name"])
     target["group"].choice("", "core")
     if target["name"].text() != policy.namespace:
         raise Unconvertible(target["name"], f"a policy can only target its own namespace, {policy.namespace}")
@@ -145,7 +145,7 @@ def _convert_server(inputs: Inputs, server: Server) -> None:
         report.warn(server.problem[0], f"all ports of all pods that may be meant are denied: {server.problem[1]}")
     allowed: list[tuple[Sources, list[Part]]] = []
     with report.catching():
-        allowed = [] if server.is_closed or inputs.is_damaged else list(_allowed(inputs, server))
+        allowed = [] if server.is_closed or inputs.is_closed(resource.namespace) else list(_allowed(inputs, server))
     for labels, port in server.scopes:
         rules = [callers(sources) | one for sources, parts in allowed for one in rule_conditions(parts, port)]
         write_policy(inputs, resource, resource.name, labels, [] if port == UNKNOWN_PORT else rules)

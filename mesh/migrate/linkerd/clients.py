@@ -63,7 +63,11 @@ def required_sources(inputs: Inputs, policy: Resource) -> Sources:
         else:
             reference["group"].required().choice(POLICY_GROUP)
             namespace = valid_name(reference["namespace"], policy.namespace)
-            found[is_network] = authentication(inputs, inputs.find(POLICY_GROUP, kind, namespace, reference["name"]))
+            required = inputs.get(POLICY_GROUP, kind, namespace, reference["name"])
+            found[is_network] = authentication(inputs, required) if required else []
+            if required is None:  # Linkerd ignores such a policy too
+                reason = f"the {kind} {namespace}/{reference['name'].text()} is not in the input"
+                inputs.report.warn(reference["name"], f"{reason}, so this policy allows nothing; add its file")
     return _both(found.get(False, [{}]), found.get(True, [{}]))
 
 

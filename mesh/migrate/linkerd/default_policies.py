@@ -24,7 +24,8 @@ def convert_defaults(inputs: Inputs, cluster: Cluster, servers: Iterable[Server]
     by_namespace: dict[str, list[Server]] = {}
     for server in (one for one in servers if not one.is_for_proxy):
         by_namespace.setdefault(server.resource.namespace, []).append(server)
-    sources = {namespace: found[0].resource for namespace, found in cluster.workloads.items()}
+    sources = dict(inputs.incomplete)
+    sources |= {namespace: found[0].resource for namespace, found in cluster.workloads.items()}
     sources |= {namespace: found[0].resource for namespace, found in by_namespace.items()}
     sources |= {one.name: one for one in inputs.of("Namespace")}
     for namespace, source in sources.items():
@@ -43,7 +44,7 @@ def _convert_namespace(inputs: Inputs, cluster: Cluster, source: Resource, serve
     elif default not in ("", "deny") and source.kind != "Namespace":
         reason = f"the Namespace {namespace} is not in the input, so {default} applies even if its annotation differs"
         report.warn(source.document["metadata"]["name"], f"{reason}; add the Namespace")
-    if inputs.is_damaged:
+    if inputs.is_closed(namespace):
         write_policy(inputs, source, _NAME, {}, [])
         return
     if not servers and {default, *policies.values()} <= {"", _OPEN}:

@@ -72,7 +72,7 @@ class Resource:
 class Inputs:
     """The resources of one conversion, with its settings and its report.
 
-    `is_damaged` is true if an invalid resource may restrict any call. The output's policies then allow nothing.
+    `incomplete` has the namespaces that lack a Server or a route, each with the resource that refers to it.
     """
 
     def __init__(self, documents: Iterable[Field], settings: Settings) -> None:
@@ -80,7 +80,8 @@ class Inputs:
         self.report = Report()
         self._resources: dict[tuple[str, str, str, str], Resource] = {}
         self._written: set[tuple[str, str, str]] = set()
-        self.is_damaged = False
+        self._is_damaged = False
+        self.incomplete: dict[str, Resource] = {}
         for document in documents:
             with self.essential():
                 self._add(document)
@@ -92,17 +93,33 @@ class Inputs:
             yield
         except Unconvertible as error:
             self.report.error(error.field, str(error))
-            self.is_damaged = True
+            self._is_damaged = True
+
+    def is_closed(self, namespace: str) -> bool:
+        """Return whether an invalid or missing resource may restrict any call here, so that no policy may allow one."""
+        return self._is_damaged or namespace in self.incomplete
 
     def of(self, *kinds: str) -> list[Resource]:
         """Return the resources of these kinds, the oldest first, and otherwise in the input's order."""
         return sorted((one for one in self._resources.values() if one.kind in kinds), key=lambda one: one.created)
 
-    def find(self, group: str, kind: str, namespace: str, name: Field) -> Resource:
-        """Return the resource that a field refers to. Raise Unconvertible if the input lacks it."""
-        found = self._resources.get((group, kind, namespace, name.required().text()))
+    def get(self, group: str, kind: str, namespace: str, name: Field) -> Resource | None:
+        """Return the resource that a field refers to, or None if the input lacks it."""
+        return self._resources.get((group, kind, namespace, name.required().text()))
+
+    def target(self, group: str, kind: str, source: Resource, name: Field) -> Resource:
+        """Return the Server or the route that `source` refers to. Raise Unconvertible if the input lacks it.
+
+        If it exists in the cluster, it denies calls that the rest of the input allows, to any pod of the namespace.
+        """
+        found = self.get(group, kind, source.namespace, name)
         if found is None:
-            raise Unconvertible(name, f"the {kind} {namespace}/{name.text()} is not in the input; add its file")
+            self.incomplete.setdefault(source.namespace, source)
+            raise Unconvertible(
+                name,
+                f"the {kind} {source.namespace}/{name.text()} is not in the input, and may restrict any pod in "
+                f"{source.namespace}; add its file, or remove this reference if the cluster has no such {kind}",
+            )
         return found
 
     def write(self, api_version: str, kind: str, source: Resource, spec: Json, *, name: str = "", **more: Json) -> None:

@@ -22,6 +22,7 @@ _SCHEMAS: Final = {
 }
 _HTTP, _GRPC = "retry.linkerd.io/http", "retry.linkerd.io/grpc"
 _RESPONSE: Final = "timeout.linkerd.io/response"
+_PER_TRY: Final = "retry.linkerd.io/timeout"
 
 
 class Routed(NamedTuple):
@@ -175,4 +176,7 @@ def _annotations(inputs: Inputs, kind: str, route: Resource, service: Resource |
             found[name] = value.text() if name in (_HTTP, _GRPC) else duration(value)
     for fault in read_annotations(kind, found).faults:
         raise Unconvertible(given[str(fault.keys[-1])], fault.text)
+    if _PER_TRY in found:
+        reason = "unlike Linkerd, Mesh also ends the last attempt after this time, and retries a connection reset"
+        inputs.report.warn(given[_PER_TRY], reason)
     return found

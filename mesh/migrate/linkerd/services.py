@@ -120,7 +120,7 @@ def _read_limit(
     target, total = policy.spec["targetRef"].required(), policy.spec["total"]
     target["group"].choice(POLICY_GROUP)
     target["kind"].required().choice("Server")
-    server = servers[inputs.find(POLICY_GROUP, "Server", policy.namespace, target["name"])]
+    server = servers[inputs.target(POLICY_GROUP, "Server", policy, target["name"])]
     for per_caller in filter(None, (policy.spec["identity"], policy.spec["overrides"])):
         inputs.report.error(per_caller, "Mesh has no limit for each identity; set `rate_limit` on the callers' side")
     rate = total["requestsPerSecond"].required().integer(least=1) if total else 0

@@ -79,7 +79,8 @@ def test_a_policy_requires_its_identity_and_its_network_together():
         web | {"ipBlocks": ["10.0.0.0/8"], "notIpBlocks": ["10.1.0.0/16"]},
     ]
     missing = converted(server(), policy)
-    assert "not in the input" in losses(missing, "error")["spec.requiredAuthenticationRefs[1].name"]
+    assert not losses(missing, "error")
+    assert "not in the input" in losses(missing, "warning")["spec.requiredAuthenticationRefs[1].name"]
     assert not sidecar(missing)("web")
 
 
@@ -261,3 +262,22 @@ def test_the_default_policy_of_a_workload_applies_if_its_owner_is_not_in_the_inp
 def test_an_unknown_default_policy_is_reported():
     assert "no default policy" in losses(converted(deployment("api")), "warning")["metadata.name"]
     assert "add the Namespace" in losses(converted(deployment("api"), **OPEN), "warning")["metadata.name"]
+
+
+@pytest.mark.parametrize(
+    "dangling",
+    [
+        allow("Server absent", "web"),
+        allow("HTTPRoute absent", "web"),
+        route("r", "[{}]", "Server absent"),
+        resource("ServerAuthorization", "a", "{server: {name: absent}, client: {unauthenticated: true}}"),
+    ],
+)
+def test_a_missing_server_or_route_closes_its_namespace_and_no_other(dangling):
+    assert not sidecar(converted(dangling))("web")
+    bank = resource("Namespace", "bank", annotations={DEFAULT_POLICY: "all-authenticated"})
+    output = converted(dangling, server(), allow("Server api", "web"), deployment("cart"), bank, **OPEN)
+    assert ["shop/absent is not in the input" in one for one in losses(output, "error").values()] == [True]
+    assert [sidecar(output, app)("web") for app in ("api", "cart")] == [False, False]
+    written = map(yaml.safe_load, output.manifests)
+    assert [one["metadata"]["namespace"] for one in written if "rules" in one["spec"]] == ["bank"]

@@ -136,3 +136,8 @@ def test_the_parent_port_0_stands_for_every_port():
     without = converted(given)
     given["spec"]["parentRefs"][0]["port"] = 0
     assert converted(given) == without
+
+
+def test_a_retry_timeout_is_reported_because_linkerd_exempts_the_last_attempt():
+    output = converted(service("api", {"retry.linkerd.io/timeout": "300ms"}))
+    assert ["last attempt" in one for one in losses(output, "warning").values()] == [True]
