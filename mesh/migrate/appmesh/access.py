@@ -127,7 +127,8 @@ def closed_node(node: Node, others: Iterable[Node], report: Report) -> Json | No
         node.resource.origin,
         f"{node.name} has no listener, so all calls to it are denied; add one if a load balancer calls it directly",
     )
-    spec = {"selector": {"matchLabels": node.selector} if node.selector else None, "action": "DENY", "rules": [{}]}
+    selector = {"matchLabels": node.selector} if node.selector else None
+    spec: Json = {"selector": selector, "action": "DENY", "rules": [{}]}
     return resource("security.istio.io/v1", "AuthorizationPolicy", manifest_name(node.name), node.namespace, spec)
 
 
