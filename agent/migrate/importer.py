@@ -140,12 +140,12 @@ class Import:
             if not self._options.dry_run and not self._options.default_namespace_only:
                 raise Refused(f"{text}. Pass -default-namespace-only to import the rest")
             warnings.append(f"{text}; only the default ones are imported, with -default-namespace-only")
+        status = self._mesh.call("PUT", "/v1/import/acl", {}, accept=(ACLS_DISABLED, 404)).status_code
+        if status == 404:
+            raise Refused(f"{self._mesh} is too old for an import; upgrade that agent")
         if has_acls:
-            status = self._mesh.call("PUT", "/v1/import/acl", {}, accept=(ACLS_DISABLED, 404)).status_code
             if status == ACLS_DISABLED:
                 raise Refused("ACLs are off in Mesh. Turn them on (`mesh secure`), or pass -skip=acl")
-            if status == 404:
-                raise Refused(f"{self._mesh} is too old to import ACLs; upgrade that agent")
             if isinstance(self._source, Path) and (lost := _lost_auth_methods(spool)):
                 warnings.append(
                     f"the snapshot lacks the auth method {', '.join(lost)}, because old versions of Consul save only "

@@ -170,6 +170,14 @@ def test_the_api_yields_the_same_objects_as_the_snapshot(world):
     assert (report["Counts"], report["Comparison"]) == (expected, {"Equal": 26, "Different": 1})
 
 
+def test_a_client_agent_compares_secrets_as_a_server_does(world, tmp_path):
+    client = TokenAgent("client", tmp_path, f"-retry-join={world.mesh.gossip_address}", "-retry-interval=1s")
+    with running(client):
+        assert world._replace(mesh=client).run("-snapshot", world.snapshot).stdout == (
+            world.run("-snapshot", world.snapshot).stdout
+        )
+
+
 def test_nothing_is_overwritten_without_the_flag(world):
     consul, mesh, ids = world.consul, world.mesh, world.ids
     consul.write("/v1/kv/app/config", "green")

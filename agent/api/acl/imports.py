@@ -115,14 +115,14 @@ class AclImportApi(AclFamily):
         """Compare the object with the stored one, and write it if the request allows that. Raise Refused."""
         if isinstance(row, AclToken) and 0 < row.expires_at_s <= self._unix_time_s():
             return _result("skipped", "the token has expired")
-        old = await self._stored(*key_of(row))
+        old = await self._stored(request, *key_of(row))
         if old is not None and _contents(old, known) == _contents(row, known):
             return _result("unchanged")
         _require_same_identity(old, row)
-        if isinstance(old, AclToken) and _contents(old, known) == _contents(ANONYMOUS, known):
-            old = None  # every cluster has this token, and nobody has edited it here
+        if isinstance(old, AclToken) and _is_initial_anonymous(old, known):
+            old = None  # every cluster has this token, and nobody has granted it anything here
         elif isinstance(row, AclPolicy | AclRole):
-            namesake = await self._stored(key_of(row)[0], row.name)
+            namesake = await self._stored(request, key_of(row)[0], row.name)
             if namesake is not None and key_of(namesake) != key_of(row):
                 raise Refused(f"another {key_of(row)[0]} has the name {row.name}; rename or delete one of them")
         elif isinstance(row, AclToken) and old is None:
@@ -141,8 +141,9 @@ class AclImportApi(AclFamily):
                 raise Refused(applied.reason)
         return _result("created" if old is None else "updated")
 
-    async def _stored(self, kind: AclKind, key: str) -> AclRow | None:
-        rows: tuple[AclRow, ...] = (await self._agents_own.read(ListAcl(kind, key), ReadOptions())).value
+    async def _stored(self, request: ApiRequest, kind: AclKind, key: str) -> AclRow | None:
+        """Read an object with the caller's token, because the servers hide secrets from a client agent's own."""
+        rows: tuple[AclRow, ...] = (await self._backend(request).read(ListAcl(kind, key), ReadOptions())).value
         return rows[0] if rows else None
 
 
@@ -171,6 +172,11 @@ def _contents(row: AclRow, known: Known) -> AclRow:
         roles = tuple(one for one in row.roles if one in known.roles)
         row = replace(row, roles=roles, created_at_s=0.0, secret="", digest=_digest(row))
     return row
+
+
+def _is_initial_anonymous(token: AclToken, known: Known) -> bool:
+    token = replace(token, description=ANONYMOUS.description)  # earlier releases stored another one
+    return _contents(token, known) == _contents(ANONYMOUS, known)
 
 
 def _digest(token: AclToken) -> bytes:

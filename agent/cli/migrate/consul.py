@@ -38,7 +38,7 @@ class _Progress:
         self._shown_at_s = time.monotonic()
 
     def show(self, activity: str, done: int, total: int) -> None:
-        if done != total and time.monotonic() < self._shown_at_s + self._interval_s:
+        if not 0 < done == total and time.monotonic() < self._shown_at_s + self._interval_s:
             return
         self._shown_at_s = time.monotonic()
         text = f"{activity}: {done:,}" + (f" of {total:,}" if total else "")
