@@ -3,9 +3,12 @@
 import ssl
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from agent.config.given import Given
 from agent.config.keys import KEYS, OLD_TLS_NAMES
-from agent.config.values import RpcTls, TlsListener
+from agent.config.values import PORT_OFF, RpcTls, TlsListener
+from agent.parsing.notices import refuse
 from mesh.errors import ConfigError
 
 TLS_VERSIONS: Mapping[str, ssl.TLSVersion] = {
@@ -42,9 +45,7 @@ def inherit_defaults(given: Given) -> None:
             del given.values[old]
     concerns_rpc = any(given.values.get(_DEFAULTS + check) for check in _CHECKS)
     concerns_rpc |= any(key.startswith(_RPC) for key in given.values)
-    has_certificate = all(given.values.get(_DEFAULTS + name) for name in ("cert_file", "key_file"))
-    concerns_grpc = has_certificate and "ports.grpc_tls" in given.values
-    concerns_grpc |= any(key.startswith(_GRPC) for key in given.values)
+    concerns_grpc = any(key.startswith(_GRPC) for key in given.values) or _defaults_serve_xds(given)
     for key in [key for key in given.values if key.startswith(_DEFAULTS)]:
         name = key.removeprefix(_DEFAULTS)
         _inherit(given, key, _HTTPS + name)
@@ -53,6 +54,20 @@ def inherit_defaults(given: Given) -> None:
         if concerns_rpc:
             _inherit(given, key, _RPC + name)
         del given.values[key]
+
+
+def _defaults_serve_xds(given: Given) -> bool:
+    """Return whether `ports.grpc_tls` is set, and `tls.defaults` is a complete configuration for that port."""
+    values = {name: given.values.get(_DEFAULTS + name) for name in TlsListener.__struct_fields__}
+    if given.values.get("ports.grpc_tls", PORT_OFF) == PORT_OFF or not (values["cert_file"] and values["key_file"]):
+        return False
+    listener = replace(TlsListener(), **{name: value for name, value in values.items() if value is not None})
+    try:
+        check_https(given, listener, "tls.defaults")
+    except ConfigError as error:  # earlier releases ignored the port, so the other listeners may complete the defaults
+        refuse(ConfigError(f"{error}; xDS over TLS stays off until you set tls.grpc"))
+        return False
+    return True
 
 
 def _inherit(given: Given, key: str, own: str) -> None:

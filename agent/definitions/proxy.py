@@ -19,7 +19,7 @@ from mesh.model.catalog import (
     TransparentProxy,
     Upstream,
 )
-from mesh.model.owners import OWNER, OWNERS
+from mesh.model.owners import OWNER, OWNERS, is_misspelled_owner
 from mesh.model.peering import is_peer_name
 from mesh.model.ports import PORTS_MAX
 from mesh.names import is_datacenter_name, network_namespace_problem
@@ -83,7 +83,7 @@ def _refuse_idle(fields: Fields) -> None:
         refuse(InvalidRequest("Proxy.LocalServiceSocketPath is not supported yet: sidecars reach applications by port"))
     if problem := protocol_problem(LenientTable(fields.mapping("Config")).text("protocol"), "Proxy.Config.protocol"):
         refuse(InvalidRequest(problem))
-    if (owner := fields.mapping("Config").get(OWNER, OWNERS[0])) not in OWNERS:
+    if is_misspelled_owner(owner := fields.mapping("Config").get(OWNER)):
         refuse(InvalidRequest(f"Invalid Proxy.Config.{OWNER} {owner!r}: use {' or '.join(OWNERS)}"))
 
 

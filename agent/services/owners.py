@@ -68,6 +68,8 @@ class ProxyOwners:
             _LOG.error("the file %s is invalid, so the workers run the proxies that it lists: %s", self._path, error)
         self._update(*self._takeovers)
         self.restored = tuple(one for one in self._state.services() if self.is_external(one.service_id))
+        for service in self.restored:
+            _LOG.info("the proxy %s is external: it needs an Envoy, and the workers do not run it", service.service_id)
 
     async def assign(self, proxy_id: str, owner: Owner, rights: Rights, token: str) -> bool:
         """Take a proxy over from the workers, or give it back. `token` is the secret of the caller's ACL token.

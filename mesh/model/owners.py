@@ -1,17 +1,32 @@
 """The owner of a proxy: the agent's workers, or an external process such as Envoy.
 
 The owner is a key of the opaque configuration, so that the catalog and stored registrations need no new format.
+Earlier releases accepted any value for that key, so an unrelated one, such as a team's name, is still only a label.
 """
 
+from difflib import get_close_matches
 from typing import Final, Literal, get_args
 
-from mesh.model.catalog import Service
+from mesh.model.catalog import NETWORK_NAMESPACE, Service
 from mesh.model.summary import EXTERNAL_SOURCE
 
 Owner = Literal["worker", "external"]
 OWNERS: Final[tuple[Owner, ...]] = get_args(Owner)
 OWNER: Final = "owner"  # a key of `Proxy.config` that only a registration can set
+_SIMILARITY_MIN: Final = 0.82  # two swapped letters in "worker"
 _NOMAD_ID_PREFIX: Final = "_nomad-task-"  # a sidecar with its own `meta` does not inherit `external-source`
+
+
+def is_misspelled_owner(value: object) -> bool:
+    """Return whether a value of the key OWNER is not an owner, but was probably meant as one."""
+    if not isinstance(value, str) or value in OWNERS:
+        return False
+    return bool(get_close_matches(value.lower(), (*OWNERS, "envoy"), cutoff=_SIMILARITY_MIN))
+
+
+def is_registration_only(key: str, value: object) -> bool:
+    """Return whether an item of a proxy's opaque configuration cannot be a default for all proxies."""
+    return key == NETWORK_NAMESPACE or (key == OWNER and value in OWNERS)
 
 
 def _is_from_nomad(service: Service) -> bool:

@@ -4,8 +4,8 @@ from typing import get_args
 
 from msgspec.structs import replace
 
-from mesh.model.catalog import NETWORK_NAMESPACE, Expose, ExposedPath, Proxy, ProxyMode, TransparentProxy
-from mesh.model.owners import OWNER
+from mesh.model.catalog import Expose, ExposedPath, Proxy, ProxyMode, TransparentProxy
+from mesh.model.owners import is_registration_only
 from mesh.names import fold
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, traffic_config
 from mesh.traffic.fields import LenientTable, lenient_body
@@ -52,7 +52,7 @@ def _opaque_config(proxy: Proxy, traffic: TrafficConfig) -> dict[str, object]:
     service = traffic.service(proxy.destination_service_name)
     general, own = traffic.entries.get(PROXY_DEFAULTS), service.entry("service-defaults")
     config = lenient_body(general).table("Config").plain()
-    config = {key: value for key, value in config.items() if key not in (NETWORK_NAMESPACE, OWNER)}
+    config = {key: value for key, value in config.items() if not is_registration_only(key, value)}
     if own is not None:
         config |= {key: own.body[field] for field, key in _SETTINGS.items() if own.body.get(field)}
     if service.is_protocol_implied and not proxy.local_service_ports:  # a port's name precedes an implied protocol

@@ -7,10 +7,9 @@ they ignore in such an entry.
 import difflib
 from collections.abc import Iterator
 
-from mesh.model.catalog import NETWORK_NAMESPACE
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import intention_name_problem
-from mesh.model.owners import OWNER
+from mesh.model.owners import is_registration_only
 from mesh.model.peering import EXPORTS_KIND
 from mesh.traffic.fields import Table, lenient_body
 from mesh.traffic.gateways import TERMINATING
@@ -85,8 +84,9 @@ def not_followed(entry: ConfigEntry) -> Iterator[str]:
             yield from _gateway_mode_problems(body, "")
             protocol = body.table("Config").plain().get("protocol")
             yield from filter(None, [protocol_problem(str(protocol or ""), "Config.protocol")])
-            for key in sorted({NETWORK_NAMESPACE, OWNER} & body.table("Config").plain().keys()):
-                yield f"Config.{key} cannot be a default: set it in the registration of each sidecar"
+            for key, value in body.table("Config").plain().items():
+                if is_registration_only(key, value):
+                    yield f"Config.{key} cannot be a default: set it in the registration of each sidecar"
         case "mesh":
             paths = body.table("HTTP").table("Incoming").table("RequestNormalization")
             if paths.flag("InsecureDisablePathNormalization"):

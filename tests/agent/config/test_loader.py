@@ -451,3 +451,13 @@ def test_the_default_certificate_opens_the_xds_port_only_on_request(tmp_path, mo
     defaults = {"cert_file": "agent.pem", "key_file": "agent-key.pem"}
     config = loaded({"tls": {"defaults": defaults, **own}, **more}, tmp_path)
     assert config.client_binds("grpc_tls") == ((("127.0.0.1", 8503),) if is_open else ())
+
+
+@pytest.mark.parametrize("port", [8503, PORT_OFF])
+def test_defaults_that_only_other_listeners_complete_still_load_without_xds(tmp_path, port):
+    defaults = {"cert_file": "agent.pem", "key_file": "agent-key.pem", "verify_incoming": True}
+    tls = {"defaults": defaults, "https": {"ca_file": "ca.pem"}, "internal_rpc": {"ca_file": "ca.pem"}}
+    with collected(lenient=True) as warnings:
+        config = loaded({"tls": tls, "ports": {"grpc_tls": port}}, tmp_path)
+    assert (config.tls_https.verify_incoming, config.client_binds("grpc_tls")) == (True, ())
+    assert any("xDS over TLS stays off" in text for text in warnings) == (port != PORT_OFF)

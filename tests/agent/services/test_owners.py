@@ -12,7 +12,9 @@ from agent.sidecars.external_proxies import ExternalProxies
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS
 from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from mesh.traffic.not_followed import not_followed
 from tests.support.acl_states import rights
 from tests.support.managed_sidecars import Worker
 
@@ -87,9 +89,22 @@ async def test_checks_run_outside_the_namespace_of_an_external_proxy():
     assert [agent.state.tenants.network_namespace(key) for key in ("web", WEB)] == ["", ""]
 
 
-def test_an_unknown_owner_is_rejected():
-    with pytest.raises(InvalidRequest, match=r"Config.owner 'envoy': use worker or external"):
-        meshed(config={"owner": "envoy"})
+@pytest.mark.parametrize("owner", ["envoy", "External", "extrenal", "workers", "wroker"])
+def test_a_misspelled_owner_is_rejected(owner):
+    with pytest.raises(InvalidRequest, match=f"Config.owner '{owner}': use worker or external"):
+        meshed(config={"owner": owner})
+
+
+@pytest.mark.parametrize("label", ["payments", "external-team", 7, {"team": "a"}])
+async def test_an_unrelated_owner_is_a_label_as_in_earlier_releases(label):
+    agent = await started(None, meshed(config={"owner": label}))
+    assert not agent.owners.is_external(WEB)
+    assert not list(not_followed(ConfigEntry("proxy-defaults", "global", {"Config": {"owner": label}})))
+
+
+def test_an_owner_cannot_be_a_default():
+    entry = ConfigEntry("proxy-defaults", "global", {"Config": {"owner": "external"}})
+    assert "Config.owner cannot be a default" in next(not_followed(entry))
 
 
 async def test_nomads_jobs_may_use_the_same_ports_but_other_external_proxies_may_not():
