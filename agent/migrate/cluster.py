@@ -38,6 +38,7 @@ class Cluster:
 
     def __init__(self, name: str, http: httpx.Client, defaults: Params | None = None) -> None:
         self.name = name
+        self.missing_kinds: dict[str, set[str]] = {}  # the kinds of config entries that each build of Consul rejected
         self._http = http
         self._defaults = {key: value for key, value in (defaults or {}).items() if key != "stale"}
 

@@ -8,11 +8,13 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
+import httpx
+
 from agent.migrate.cluster import ApiError, Cluster, Params
 from mesh.acl.secrets import HIDDEN
 from mesh.errors import PermissionDenied, ProtocolError
 from mesh.migrate.consul import objects
-from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind
+from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Body, Item, Kind
 from mesh.migrate.consul.json_array import array_objects
 from mesh.migrate.consul.snapshot import MALFORMED
 from mesh.model.acl import BUILTIN_POLICIES, GLOBAL_MANAGEMENT
@@ -24,6 +26,7 @@ Permissions = tuple[int, ...]
 """The ModifyIndex of a token and of its roles and policies. It differs after any change to the token's permissions."""
 
 ACLS_DISABLED: Final = 401
+ABSENT_KEY: Final = f"{MIRROR_KEY_PREFIX}absent"  # its 404 has the index of the whole store, without a scan of it
 _BLOCK_CHARS: Final = 1 << 18
 _DENY: Final = re.compile(r'[=:]\s*"deny"', re.IGNORECASE)
 _ENTERPRISE_KINDS: Final = frozenset(("sameness-group", "control-plane-request-limit", "rate-limit"))
@@ -76,13 +79,17 @@ def require_same_permissions(cluster: Cluster, before: Permissions, after: Permi
 
 def _require_servers_without_acls(consul: Cluster) -> None:
     """Raise PermissionDenied if only the agent has ACLs off. It then lists no ACLs, and the servers still filter."""
-    members = consul.get("/v1/agent/members", list[Body])
-    tags = (member.get("Tags") or {} for member in members if member.get("Status") == _ALIVE)
-    if {one.get("acls", "0") for one in tags if one.get("role") == "consul"} != {"0"}:
+    if {tags.get("acls", "0") for tags in _server_tags(consul)} != {"0"}:
         raise PermissionDenied(
             f"{consul} has ACLs off, but its servers have them on or are unreachable; pass the address of a server in "
             "-consul-http-addr"
         )
+
+
+def _server_tags(consul: Cluster) -> list[Body]:
+    members = consul.get("/v1/agent/members", list[Body])
+    tags = (member.get("Tags") or {} for member in members if member.get("Status") == _ALIVE)
+    return [one for one in tags if one.get("role") == "consul"]
 
 
 def read_items(cluster: Cluster, kind: Kind, is_wanted: IsWanted = lambda _name, _index: True) -> Iterator[Item]:
@@ -100,19 +107,65 @@ def read_items(cluster: Cluster, kind: Kind, is_wanted: IsWanted = lambda _name,
         raise ProtocolError(f"{cluster} sent a malformed {kind} ({type(error).__name__})") from error
 
 
-def read_entries(cluster: Cluster, kind: str) -> Iterator[Item]:
-    """Yield the config entries of one kind, or none if the cluster's version or edition lacks that kind."""
+def read_entries(cluster: Cluster, kind: str, missing: set[str] | None = None) -> Iterator[Item]:
+    """Yield the config entries of one kind, or none if the cluster's version or edition lacks that kind.
+
+    Such a kind is added to `missing`, and then not requested again, because Consul logs an error for each request.
+    """
+    missing = set() if missing is None else missing
+    if kind not in missing:
+        try:
+            yield from (objects.entry_item(kind, fields) for fields in _listed(cluster, f"/v1/config/{kind}"))
+            return
+        except ApiError as error:
+            needs_enterprise = kind in _ENTERPRISE_KINDS and "enterprise" in error.body.lower()
+            if "invalid config entry kind" not in error.body and not needs_enterprise:
+                raise
+            missing.add(kind)
+    if kind == SERVICE_INTENTIONS:
+        response = cluster.call("GET", "/v1/connect/intentions")
+        # The list's index, because deleting an intention changes no ModifyIndex.
+        index = int(response.headers.get("X-Consul-Index", "0"))
+        yield from objects.intention_items(cluster.decoded(response, list[Body]), index)
+
+
+def read_keys(cluster: Cluster, name: str = "", *, recurse: bool = True) -> Iterator[Item]:
+    """Yield the keys that start with `name`, or without `recurse` only that key."""
     try:
-        yield from (objects.entry_item(kind, fields) for fields in _listed(cluster, f"/v1/config/{kind}"))
-    except ApiError as error:
-        needs_enterprise = kind in _ENTERPRISE_KINDS and "enterprise" in error.body.lower()
-        if "invalid config entry kind" not in error.body and not needs_enterprise:
-            raise
-        if kind == SERVICE_INTENTIONS:
-            response = cluster.call("GET", "/v1/connect/intentions")
-            # The list's index, because deleting an intention changes no ModifyIndex.
-            index = int(response.headers.get("X-Consul-Index", "0"))
-            yield from objects.intention_items(cluster.decoded(response, list[Body]), index)
+        for fields in _listed(cluster, _key_path(name), {"recurse": ""} if recurse else None, empty=404):
+            item = objects.key_item(fields)
+            # Consul's JSON has U+FFFD for each byte that is not UTF-8. No key has the resulting name.
+            is_suspect = bool(item.body) and "\ufffd" in item.name
+            if is_suspect and cluster.call("GET", _key_path(item.name), accept=(404,)).status_code == 404:
+                item = Item("key", item.name, {}, item.index, problem="its name is not UTF-8")
+            yield item
+    except MALFORMED as error:
+        raise ProtocolError(f"{cluster} sent a malformed key ({type(error).__name__})") from error
+
+
+def key_names(cluster: Cluster, prefix: str = "", separator: str = "") -> list[str]:
+    """Return the names of the keys that start with `prefix`, each cut off after the next `separator`."""
+    response = _get_key(cluster, prefix, {"keys": "", "separator": separator})
+    return (cluster.decoded(response, list[str] | None) or []) if response.is_success else []
+
+
+def key_index(consul: Cluster, folder: str) -> int:
+    """Return an index that changes with every key in a folder such as `app/`, or in the whole store for ""."""
+    # Without its slash, the folder is one name in the response. The index then covers `app2/` too.
+    name, params = (folder.removesuffix("/"), {"keys": "", "separator": "/"}) if folder else (ABSENT_KEY, {})
+    index = _get_key(consul, name, params).headers["X-Consul-Index"]
+    return int(index) if index.isdecimal() else 0
+
+
+def _get_key(cluster: Cluster, name: str, params: Params) -> httpx.Response:
+    response = cluster.call("GET", _key_path(name), None, params, accept=(404,))
+    if "X-Consul-Index" not in response.headers:
+        raise ProtocolError(f"{cluster} has no endpoint /v1/kv/; check the address")
+    return response
+
+
+def _key_path(name: str) -> str:
+    return f"/v1/kv/{quote(name, safe='')}"
 
 
 def read_node(cluster: Cluster, name: str) -> Item | None:
@@ -183,20 +236,12 @@ def _require_visible(cluster: Cluster, *values: object) -> None:
         raise PermissionDenied(f"the ACL token for {cluster} may not read secrets; it needs acl:write")
 
 
-def _keys(cluster: Cluster) -> Iterator[Item]:
-    for fields in _listed(cluster, "/v1/kv/", {"recurse": ""}, empty=404):
-        item = objects.key_item(fields)
-        # Consul's JSON has U+FFFD for each byte that is not UTF-8. No key has the resulting name.
-        if item.body and "\ufffd" in item.name:
-            response = cluster.call("GET", f"/v1/kv/{quote(item.name, safe='')}", accept=(404,))
-            if response.status_code == 404:
-                item = Item("key", item.name, {}, item.index, problem="its name is not UTF-8")
-        yield item
-
-
 def _entries(cluster: Cluster) -> Iterator[Item]:
+    # An upgrade adds kinds. While the servers differ, any of them may become the leader.
+    builds = {str(tags.get("build")) for tags in _server_tags(cluster)} if cluster.name == "Consul" else set()
+    missing = cluster.missing_kinds.setdefault(builds.pop(), set()) if len(builds) == 1 else None
     for kind in sorted((CONFIG_KINDS | _ENTERPRISE_KINDS) - {objects.DERIVED_ENTRY}):
-        yield from read_entries(cluster, kind)
+        yield from read_entries(cluster, kind, missing)
 
 
 def _queries(cluster: Cluster) -> Iterator[Item]:
@@ -215,7 +260,7 @@ def _nodes(cluster: Cluster) -> Iterator[Item]:
 
 
 _READERS: Final[Mapping[Kind, Callable[[Cluster], Iterator[Item]]]] = {
-    "key": _keys,
+    "key": read_keys,
     "entry": _entries,
     "query": _queries,
     "node": _nodes,

@@ -261,6 +261,20 @@ def test_hosts_move_and_move_back_without_a_failed_call(move):
     print(f"{sum(map(len, load.responses))} calls")
 
 
+def test_each_mirror_asks_once_for_a_kind_that_consul_lacks(move):
+    def rejections() -> int:
+        return move.consul.log.read_text().count("invalid config entry kind")
+
+    def mirror(name: str) -> None:
+        move.consul.write("/v1/config", {"Kind": "service-defaults", "Name": name})
+        move.wait(lambda: move.mesh.read(f"/v1/config/service-defaults/{name}"))
+
+    mirror("first")
+    before = rejections()
+    mirror("second")
+    assert rejections() == before > 0
+
+
 def test_no_copy_is_copied_back(move):
     move.wait(lambda: nodes_of(move.consul) == ["consul-server", "host1-in-mesh", "host2-in-mesh"])
     move.wait(lambda: nodes_of(move.mesh) == ["host1", "host2", "mesh-server"])

@@ -13,11 +13,12 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from agent.migrate.cluster import Cluster
+from agent.migrate.mirror.key_tree import KeyTree
 from agent.migrate.mirror.lock import Term
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.streams import Pass
 from agent.migrate.receipts import read_receipts
-from agent.migrate.source import read_items, read_node
+from agent.migrate.source import ABSENT_KEY, key_names, read_items, read_node
 from agent.migrate.target import delete_items, write_items
 from agent.migrate.target.keys import LOCKED
 from mesh.errors import Refused
@@ -29,6 +30,8 @@ T = TypeVar("T")
 
 POLL_S: Final = 0.5
 REREAD_S: Final = 60.0  # the objects are read this often even if no index has changed
+REST_FACTOR: Final = 3.0  # reading keys takes at most a quarter of the time
+REST_S_MAX: Final = 20.0
 ATTEMPTS: Final = 3  # an object can arrive a pass ahead of one that it refers to
 
 _LEDGER_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}copied"
@@ -43,7 +46,7 @@ class _Subject(NamedTuple):
 
 
 OBJECT_STREAMS: Final = {
-    "kv": _Subject(("key",), {"/v1/kv/": {"keys": "", "separator": "/"}}),
+    "kv": _Subject(("key",), {f"/v1/kv/{ABSENT_KEY}": {}}),
     "acl": _Subject(
         ACL_KINDS,
         {
@@ -76,6 +79,8 @@ def names_in(cluster: Cluster, kind: Kind) -> list[str]:
     """List the names of a cluster's objects, if possible without reading each of them."""
     if kind == "node":
         return [item.name for item in _external_nodes(cluster)]
+    if kind == "key":
+        return key_names(cluster)
     names = []
 
     def note(name: str, index: int) -> bool:
@@ -101,13 +106,14 @@ class ObjectStream:
         self._index_key = f"{MIRROR_KEY_PREFIX}index/{name}"
         self._excluded = (MIRROR_KEY_PREFIX, *excluded)
         self._ledgers: dict[Kind, Ledger] = {}
+        self._keys = KeyTree(pair.consul, self._excluded, self._is_due)
         self._indexes: list[str] = []
         self._read_at = -math.inf
         self._notes: list[str] = []
         self._rejections: Counter[tuple[Kind, str]] = Counter()
 
     def step(self) -> Pass:
-        known, self._indexes = self._indexes, []  # until this pass has succeeded, the next one reads everything
+        known, self._indexes = self._indexes, []  # until this pass has succeeded, the next one does not wait
         if known:
             time.sleep(POLL_S)
         read_at = time.monotonic()
@@ -118,10 +124,8 @@ class ObjectStream:
         if indexes == known and read_at < self._read_at + REREAD_S:
             self._indexes = indexes
             return Pass(time.monotonic(), notes=self._notes)
-        since = self._pair.last_verified()
-        changes = {kind: self._read(kind) for kind in self._subject.kinds}
-        self._pair.require_complete(self._pair.consul, since)
-        self._pair.require_complete(self._pair.mesh, since)
+        changes = self._read_verified()
+        rest_s = min(REST_FACTOR * (time.monotonic() - read_at), REST_S_MAX) if "key" in changes else 0.0
         self._require_same_history(indexes, deletes=any(one.deleted for one in changes.values()))
         results = [(kind, one) for kind in changes for one in self._write(kind, changes[kind].items)]
         rejected = ((kind, one.name) for kind, one in results if one.outcome == "rejected")
@@ -133,7 +137,18 @@ class ObjectStream:
         if not errors:
             self._indexes, self._read_at = indexes, read_at
         written = sum(result.outcome in ("created", "updated", "deleted") for _, result in results)
-        return Pass(read_at, written, errors, self._notes)
+        return Pass(read_at, written, errors, self._notes, rest_s)
+
+    def _read_verified(self) -> dict[Kind, _Changes]:
+        since = self._pair.last_verified()
+        try:
+            changes = {kind: self._read(kind) for kind in self._subject.kinds}
+            self._pair.require_complete(self._pair.consul, since)
+        except BaseException:
+            self._keys.expire()  # a filtered response has the same index as a complete one
+            raise
+        self._pair.require_complete(self._pair.mesh, since)
+        return changes
 
     def _require_same_history(self, indexes: list[str], *, deletes: bool) -> None:
         """Store Consul's highest index. Raise Refused if objects are missing from a Consul with a lower one.
@@ -179,18 +194,24 @@ class ObjectStream:
     def _read(self, kind: Kind) -> _Changes:
         self._adopt_imported(kind)  # first, so that the listing is newer than the import's source
         ledger, listed = self._ledger(kind), set[int]()
+        if kind == "key":
+            items, listed = self._keys.read()
+            return _Changes(items, ledger.missing_from(listed))
 
         def is_wanted(name: str, index: int) -> bool:
             listed.add(key := digest(name))
-            return not self._is_excluded(kind, name) and (kind not in INDEXED_KINDS or ledger.version(key) != index)
+            return kind not in INDEXED_KINDS or ledger.version(key) != index
 
         found: Iterable[Item]
         if kind == "node":
             found = [item for item in _external_nodes(self._pair.consul) if is_wanted(item.name, item.index)]
         else:
             found = read_items(self._pair.consul, kind, is_wanted)
-        items = [item for item in found if ledger.version(digest(item.name)) != version_of(item)]
+        items = list(filter(self._is_due, found))
         return _Changes(items, ledger.missing_from(listed))
+
+    def _is_due(self, item: Item) -> bool:
+        return self._ledger(item.kind).version(digest(item.name)) != version_of(item)
 
     def _write(self, kind: Kind, items: list[Item]) -> list[Result]:
         ledger = self._ledger(kind)

@@ -104,7 +104,7 @@ class Mirror:
             try:
                 result = await _in_thread(stream.step)
             except (MeshError, OSError) as error:
-                progress.errors, busy_s = [failure_text(error)], 0.0
+                progress.errors, pause_s = [failure_text(error)], 0.0
             else:
                 for note in set(result.notes).difference(progress.notes):
                     _LOG.warning("%s: %s", name, note)
@@ -112,14 +112,14 @@ class Mirror:
                     _LOG.info("%s: changes copied: %d", name, result.written)
                     self._metrics.count("mesh.mirror.writes_total", result.written, stream=name)
                 progress.errors, progress.notes = result.errors, result.notes
-                busy_s = time.monotonic() - result.read_at
+                # A pass can read all objects of its kinds, so leave the servers as much time as it took.
+                pause_s = max(min(time.monotonic() - result.read_at, PAUSE_S_MAX), result.rest_s)
                 if not result.errors:
                     progress.in_step_at = result.read_at
             if progress.errors:
                 self._metrics.count("mesh.mirror.errors_total", stream=name)
                 self._repeats.warning(name, "%s: %s", name, "; ".join(_first(progress.errors)))
-            # A pass can read all objects of its kinds, so leave the servers as much time as it took.
-            await trio.sleep(max(min(busy_s, PAUSE_S_MAX), RETRY_S if progress.errors else PAUSE_S))
+            await trio.sleep(max(pause_s, RETRY_S if progress.errors else PAUSE_S))
         self._repeats.warning("lost", "lost the lock, and stopped mirroring")
 
     def _is_active(self) -> bool:

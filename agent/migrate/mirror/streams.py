@@ -6,12 +6,16 @@ import msgspec
 
 
 class Pass(msgspec.Struct, frozen=True):
-    """The result of one comparison. Without `errors`, the target has what the source had at `read_at` (monotonic)."""
+    """The result of one comparison. Without `errors`, the target has what the source had at `read_at` (monotonic).
+
+    `rest_s` is the least pause before the next comparison.
+    """
 
     read_at: float
     written: int = 0
     errors: list[str] = []
     notes: list[str] = []
+    rest_s: float = 0.0
 
 
 class Stream(Protocol):

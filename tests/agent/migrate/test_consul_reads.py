@@ -61,3 +61,29 @@ def test_an_error_shows_neither_a_password_nor_the_id_of_a_query():
     assert (
         str(raised.value) == "Consul at http://consul.invalid:8500 responded to DELETE /v1/query/aaaaaaaa... with 502: "
     )
+
+
+def test_a_rejected_kind_is_requested_again_only_when_the_servers_change():
+    builds, rejected = ["1.7.3"], []
+    intention = {"SourceName": "web", "DestinationName": "db", "Action": "deny"}
+
+    def respond(request):
+        if request.url.path == "/v1/agent/members":
+            return httpx.Response(200, json=[{"Status": 1, "Tags": {"role": "consul", "build": one}} for one in builds])
+        if request.url.path == "/v1/connect/intentions":
+            return httpx.Response(200, json=[intention])
+        if "1.7.3" in builds:
+            rejected.append(request.url.path)
+            return httpx.Response(500, text="invalid config entry kind")
+        return httpx.Response(200, json=[{"Name": "mesh"}] if request.url.path == "/v1/config/mesh" else [])
+
+    def read():
+        rejected.clear()
+        return [item.name for item in read_items(cluster, "entry")], bool(rejected)
+
+    cluster = consul(respond)
+    assert [read(), read()] == [(["service-intentions/db"], True), (["service-intentions/db"], False)]
+    builds.append("1.15.0")
+    assert [read(), read()] == [(["service-intentions/db"], True)] * 2
+    builds.remove("1.7.3")
+    assert read() == (["mesh/mesh"], False)
