@@ -20,7 +20,7 @@ _CONSUL_KINDS = (
 _KINDS = tuple(kind.lower() for kind in (*SECURITY_KINDS, "Sidecar", SERVICE_INTENTIONS, JWT_PROVIDER, *_CONSUL_KINDS))
 # Fields of the mesh settings, of config entries and of routes, in lower case and without underscores.
 _FIELDS = ("outboundtrafficpolicy", "mutualtlsmode", "meshdestinationsonly", "requestnormalization", "externalauth")
-_EXTENSIONS = ("builtin/ext-authz", "builtin/ext-proc", "builtin/lua", "builtin/wasm")  # each can deny a request
+DENYING_EXTENSIONS: Final = ("builtin/ext-authz", "builtin/ext-proc", "builtin/lua", "builtin/wasm")
 _HARMLESS = ("spec.ingress", "spec.inboundConnectionPool")  # Sidecar fields that do not control access
 
 
@@ -31,11 +31,13 @@ def controls_access(value: object, source: str, fault: str) -> bool:
     could not be parsed.
     """
     if not isinstance(value, Mapping):
-        return _mentions(source, (_GROUP, *_KINDS, *_FIELDS, *_EXTENSIONS))
+        return _mentions(source, (_GROUP, *_KINDS, *_FIELDS, *DENYING_EXTENSIONS))
     kind = str(value.get("kind", value.get("Kind", ""))).lower()
     if kind == "sidecar":
         return not fault.startswith(_HARMLESS)
-    return kind in _KINDS or _GROUP in str(value.get("apiVersion")) or _mentions(source, (*_FIELDS, *_EXTENSIONS))
+    return (
+        kind in _KINDS or _GROUP in str(value.get("apiVersion")) or _mentions(source, (*_FIELDS, *DENYING_EXTENSIONS))
+    )
 
 
 @lru_cache(maxsize=1)  # one document can have a thousand faults

@@ -12,12 +12,12 @@ from agent.migrate.receipts import servers_of, writing_receipts
 from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable, require_same_permissions
 from agent.migrate.spool import Spool, open_spool
 from agent.migrate.target import write_items
+from agent.migrate.target.entries import restricts_calls
 from mesh.errors import MeshError, Refused
 from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown_name
 from mesh.migrate.consul.objects import dependencies
 from mesh.migrate.consul.report import LABELS, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
-from mesh.model.config_entry import SERVICE_INTENTIONS
 
 Progress = Callable[[str, int, int], None]
 """A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
@@ -175,13 +175,18 @@ class Import:
         dry_run = is_comparison or self._options.dry_run
         failed: set[tuple[Kind, str]] = set()
         activity = "Comparing" if dry_run else "Importing"
+        entries = spool.items("entry") if "entry" in spool.kinds else ()
+        restricting = {item.name for item in entries if restricts_calls(item)}
 
         def record(kind: Kind, result: Result) -> None:
             if result.outcome == "rejected" and kind in ("policy", "role", "auth-method"):
                 failed.add((kind, result.name))
             is_lost = result.outcome in ("rejected", "conflict") and not is_comparison
-            if is_lost and kind == "entry" and result.name.startswith(f"{SERVICE_INTENTIONS}/"):
-                text = "some intentions are not imported, so Mesh may allow calls that Consul denies"
+            if is_lost and kind == "entry" and result.name in restricting:
+                text = (
+                    f"some {result.name.partition('/')[0]} entries that restrict access are not imported, so Mesh may "
+                    "allow calls that Consul denies"
+                )
                 self.report.warnings += [] if text in self.report.warnings else [text]
             result = result._replace(name=_shown(spool, kind, result.name))
             tally.add(kind, result, explains=is_comparison)

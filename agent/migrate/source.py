@@ -146,7 +146,7 @@ def read_keys(cluster: Cluster, name: str = "", *, recurse: bool = True) -> Iter
 def key_names(cluster: Cluster, prefix: str = "", separator: str = "") -> list[str]:
     """Return the names of the keys that start with `prefix`, each cut off after the next `separator`."""
     response = _get_key(cluster, prefix, {"keys": "", "separator": separator})
-    return (cluster.decoded(response, list[str] | None) or []) if response.is_success else []
+    return cluster.decoded(response, list[str]) if response.is_success else []
 
 
 def key_index(consul: Cluster, folder: str) -> int:

@@ -19,7 +19,7 @@ from mesh.migrate.consul.records import BINDING_RULE
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 from tests.migrate.consul import ConsulAgent, TokenAgent, consul_server, mesh_server, needs_consul, running
 from tests.migrate.consul_data import APP_SECRET, KEYS, Ids, fill
-from tests.support.consul_snapshots import archive_of, key_record, policy_record, token_record, uuid_of
+from tests.support.consul_snapshots import archive_of, entry_record, key_record, policy_record, token_record, uuid_of
 from tests.support.processes import wait_until
 
 pytestmark = needs_consul
@@ -219,6 +219,21 @@ def test_a_token_is_never_imported_without_one_of_its_policies(world):
         assert f"Skipped token {uuid_of(4)}: the token has expired" in result.stdout
     assert world.mesh.read(f"/v1/acl/token/{uuid_of(1)}") is None
     assert world.mesh.request("GET", "/v1/kv/secret/db?raw", token="a word from 2017") == (200, b"s")
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "warns"),
+    [
+        ("service-defaults", {"EnvoyExtensions": [{"Name": "builtin/ext-authz"}]}, True),
+        ("service-defaults", {"MutualTLSMode": "strict", "Novel": 1}, True),
+        ("service-defaults", {"MutualTLSMode": "", "Novel": 1}, False),
+        ("service-intentions", {"Sources": [{"Name": "web", "Action": "deny", "Novel": 1}]}, True),
+    ],
+)
+def test_a_rejected_entry_that_restricts_access_has_a_warning(world, kind, fields, warns):
+    result = world.run(*world.made(entry_record(kind, {"Name": "guarded", **fields})))
+    assert f"Rejected entry {kind}/guarded" in result.output
+    assert (f"some {kind} entries that restrict access are not imported" in result.output) == warns
 
 
 def test_an_auth_method_that_consul_left_out_of_its_snapshot_is_named(world):

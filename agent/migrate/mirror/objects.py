@@ -20,11 +20,11 @@ from agent.migrate.mirror.streams import Pass
 from agent.migrate.receipts import read_receipts
 from agent.migrate.source import ABSENT_KEY, key_names, read_items, read_node
 from agent.migrate.target import delete_items, write_items
+from agent.migrate.target.entries import restricts_calls
 from agent.migrate.target.keys import LOCKED
 from mesh.errors import Refused
 from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result, shown_name
 from mesh.migrate.consul.ledger import IMPORTED, INDEXED_KINDS, PENDING, Ledger, digest, version_of
-from mesh.model.config_entry import SERVICE_INTENTIONS
 
 T = TypeVar("T")
 
@@ -130,7 +130,8 @@ class ObjectStream:
         results = [(kind, one) for kind in changes for one in self._write(kind, changes[kind].items)]
         rejected = ((kind, one.name) for kind, one in results if one.outcome == "rejected")
         self._rejections = Counter({key: self._rejections[key] + 1 for key in rejected})
-        results = [(kind, self._settled(kind, one)) for kind, one in results]
+        guards = {(item.kind, item.name) for one in changes.values() for item in one.items if restricts_calls(item)}
+        results = [(kind, one if (kind, one.name) in guards else self._settled(kind, one)) for kind, one in results]
         results += [(kind, one) for kind in reversed(changes) for one in self._delete(kind, changes[kind].deleted)]
         errors = _described(results, "rejected")
         self._notes = _described(results, "skipped", "conflict")
@@ -169,10 +170,9 @@ class ObjectStream:
             )
 
     def _settled(self, kind: Kind, result: Result) -> Result:
-        """Turn a lasting rejection into a note, unless it can leave Mesh with wider access than Consul."""
+        """Turn a lasting rejection into a note, unless an earlier version of the object stays in effect."""
         is_outdated = self._ledger(kind).version(digest(result.name)) not in (None, PENDING)
-        is_intention = kind == "entry" and result.name.startswith(f"{SERVICE_INTENTIONS}/")
-        if self._rejections[kind, result.name] < ATTEMPTS or is_outdated or is_intention:
+        if self._rejections[kind, result.name] < ATTEMPTS or is_outdated:
             return result
         return result._replace(outcome="skipped")
 

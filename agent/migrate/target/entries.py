@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Final, TypeVar
 
+from agent.definitions.access_faults import DENYING_EXTENSIONS
 from agent.definitions.config_entry import checked_config_entry, config_entry
 from agent.migrate.cluster import Cluster
 from agent.migrate.source import read_entries
@@ -15,6 +16,7 @@ from mesh.migrate.consul.items import Item, Result
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.private_keys import same_contents
 from mesh.state.validation import intentions_of
+from mesh.traffic.fields import LenientTable
 
 T = TypeVar("T")
 
@@ -28,6 +30,17 @@ def entry_rank(name: str) -> int:
     """Return the position of an entry, named `kind/name`, in the order of writes."""
     kind = name.partition("/")[0]
     return _ORDER.index(kind) if kind in _ORDER else len(_ORDER)
+
+
+def restricts_calls(item: Item) -> bool:
+    """Return whether the item is a config entry without which Mesh may allow calls that Consul denies."""
+    body = LenientTable(item.body)
+    return item.kind == "entry" and (
+        item.name.startswith(f"{SERVICE_INTENTIONS}/")
+        or body.text("MutualTLSMode") == "strict"
+        or body.table("TransparentProxy").flag("MeshDestinationsOnly")
+        or any(one.text("Name") in DENYING_EXTENSIONS for one in body.tables("EnvoyExtensions"))
+    )
 
 
 def with_retries(things: list[T], attempt: Callable[[T], Result]) -> Iterator[Result]:

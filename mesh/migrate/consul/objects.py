@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX, MIRROR_SOURCE_META, Body, Item, Kind
 from mesh.model.acl import GLOBAL_MANAGEMENT
 from mesh.model.config_entry import SERVICE_INTENTIONS
+from mesh.model.peering import EXPORTS_KIND
 from mesh.state.validation import SINGLETON_NAMES
 
 ENTERPRISE: Final = "it is in a namespace or admin partition of Consul Enterprise"
@@ -74,7 +75,9 @@ def acl_item(kind: Kind, fields: Body) -> Item:
 def query_item(fields: Body) -> Item:
     """Convert a prepared query."""
     skip = "it ends with its session, and sessions are not imported" if fields.get("Session") else ""
-    return _item("query", name_of("query", fields), _cleaned(fields), fields, skip=skip)
+    body = _cleaned(fields)
+    _rename_peers(body.get("Service", {}).get("Failover", {}).get("Targets", ()))
+    return _item("query", name_of("query", fields), body, fields, skip=skip)
 
 
 def entry_item(kind: str, fields: Body) -> Item:
@@ -86,6 +89,10 @@ def entry_item(kind: str, fields: Body) -> Item:
         fields = {**fields, "Sources": _in_one_namespace(fields.get("Sources") or ())}
     body = {**_cleaned(fields, keeps_zeros=True), "Kind": kind, "Name": name}
     body.pop("Status", None)
+    if kind == "proxy-defaults":
+        body.pop("Protocol", None)  # a copy of `Config.protocol`, which only snapshots have
+    elif kind == EXPORTS_KIND:
+        _rename_peers(consumer for one in body.get("Services", ()) for consumer in one.get("Consumers", ()))
     item = _item("entry", f"{kind}/{name}", body, fields)
     if kind == SERVICE_INTENTIONS and any(source.get("LegacyMeta") for source in fields.get("Sources") or ()):
         return replace(item, note="imported without the Meta of its intentions")
@@ -165,6 +172,13 @@ def dependencies(item: Item) -> Iterator[tuple[Kind, str]]:
             yield from ((kind, link["ID"]) for link in item.body.get(name, ()))
         if method := item.body.get("AuthMethod"):
             yield "auth-method", method
+
+
+def _rename_peers(references: Iterable[Body]) -> None:
+    """Give Consul 1.13's field `PeerName` its later name."""
+    for reference in references:
+        if name := reference.pop("PeerName", ""):
+            reference["Peer"] = name
 
 
 def _service(service: Body) -> Body:

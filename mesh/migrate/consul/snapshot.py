@@ -29,6 +29,7 @@ _LEFT_OUT: Final[Mapping[int, tuple[str, str]]] = {
     10: ("network areas", "they are a feature of Consul Enterprise"),
     30: ("federation state", "join the datacenters again"),
     42: ("v2 resources", "Mesh does not implement Consul's v2 resource API"),
+    44: ("census records", "Mesh reports no usage"),
     **dict.fromkeys((records.CA_ROOT, records.CA_PROVIDER_STATE, records.CA_CONFIG), _CA),
     **dict.fromkeys((5, 6, 11, 16, 29, 31, 34), _INTERNAL),
     **dict.fromkeys((32, 33, 43), _VIRTUAL_IPS),

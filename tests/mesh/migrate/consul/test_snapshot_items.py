@@ -214,6 +214,21 @@ def test_entries_of_newer_consuls_lose_only_derived_fields():
     )
 
 
+def test_proxy_defaults_lose_the_copy_of_their_protocol():
+    entry = {"Name": "global", "Config": {"protocol": "http"}}
+    (item,) = items_of(entry_record("proxy-defaults", packed({**entry, "Protocol": "http"})))
+    assert item.body == {"Kind": "proxy-defaults", **entry}
+
+
+def test_peers_have_their_current_field_name():
+    exports = {"Name": "default", "Services": [{"Name": "db", "Consumers": [{"PeerName": "west"}]}]}
+    targets = [{"PeerName": "west", "Datacenter": ""}, {"PeerName": "", "Datacenter": "dc2"}]
+    query = {"ID": uuid_of(1), "Service": {"Service": "db", "Failover": {"Targets": targets}}}
+    entry, prepared = items_of(entry_record("exported-services", exports), (records.PREPARED_QUERY, query))
+    assert entry.body["Services"][0]["Consumers"] == [{"Peer": "west"}]
+    assert prepared.body["Service"]["Failover"]["Targets"] == [{"Peer": "west"}, {"Datacenter": "dc2"}]
+
+
 def test_other_records_are_counted_and_named():
     reader = SnapshotReader()
     assert not list(reader.items([(3, {}), (35, {}), (40, {}), (99, b""), (99, [1])]))
