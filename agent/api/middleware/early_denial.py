@@ -74,6 +74,7 @@ def _deny_intention(rights: Rights, request: ApiRequest) -> None:
 
 GATES: Final[Mapping[tuple[str, str], _Gate]] = {
     ("PUT", "/v1/agent/service/register"): _named("service", "Name"),
+    ("PUT", "/v1/agent/proxy/owner/:id"): _by_state("service"),
     ("PUT", "/v1/agent/check/register"): _by_state("service", "node"),
     ("PUT", "/v1/agent/check/update/:id"): _by_state("service", "node"),
     ("POST", "/v1/agent/connect/authorize"): _named("service", "Target"),
