@@ -6,13 +6,14 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 # Helpers are imported as `tests.support...`. The checkout comes last, so that an installed, compiled Mesh is tested.
 sys.path.append(str(Path(__file__).parents[1]))
 
 # On a busy machine an example may take any time; what must not take long is bounded by the tests themselves.
-settings.register_profile("mesh", deadline=None)
+# The first draw in a new checkout also builds Hypothesis' caches, which counts toward `too_slow`.
+settings.register_profile("mesh", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("mesh")
 
 SLOW = ("browser", "e2e", "interop", "sim")  # they start programs or worlds, and take minutes a file

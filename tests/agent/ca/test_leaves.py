@@ -416,7 +416,7 @@ async def test_leaf_of_another_cluster_in_the_data_directory_is_not_used(backend
         second.cancel_scope.cancel()
 
 
-@settings(max_examples=200, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=200, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32))
 def test_mutated_leaf_file_is_a_leaf_or_nothing(tmp_path, seed):
     rng = random.Random(seed)

@@ -108,7 +108,9 @@ def fresh(cluster_id: str = "there") -> tuple[Datacenter, Datacenter]:
     return here, there
 
 
-@settings(max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture]
+)
 @given(steps=steps)
 def test_whoever_follows_has_in_the_end_what_there_is(steps: list[tuple[str, Change]], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(acl_copies, "PAGE_ROWS_MAX", 2)
