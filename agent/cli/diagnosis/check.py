@@ -150,7 +150,7 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     yield from queries.evaluate("access", "/v1/resources/analysis", tuple[Analyzed, ...], of_policies, "POST")
     look = partial(findings.of_roots, now=datetime.now(UTC))
     yield from queries.evaluate("certificates", "/v1/connect/ca/roots", findings.Roots, look)
-    yield from _of_services(queries)
+    yield from _of_services(queries, own)
     if own:
         yield from _of_catalog(queries, own)
     yield from queries.coverage()
@@ -237,8 +237,11 @@ def _of_auth_methods(queries: Queries) -> Iterator[Finding]:
     return queries.evaluate("access", "/v1/acl/auth-methods", tuple[setting_findings.AuthMethod, ...], look)
 
 
-def _of_services(queries: Queries) -> Iterator[Finding]:
-    yield from queries.evaluate("services", "/v1/mesh/overview", findings.Overview, findings.of_services)
+def _of_services(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
+    proxies = queries.cached("/v1/agent/proxy/config", findings.Proxies)
+    node = own.debug_config.get("NodeName", "") if own else ""
+    of_health = partial(findings.of_services, local=proxies.problems if proxies else (), node=node)
+    yield from queries.evaluate("services", "/v1/mesh/overview", findings.Overview, of_health)
     overview = queries.cached("/v1/mesh/overview", findings.Overview)
     if overview is None:
         return

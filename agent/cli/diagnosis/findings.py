@@ -24,6 +24,7 @@ RENEWED_DAYS_LOW: Final = 10  # an agent renews its certificate 12 days before i
 NAMES_MAX: Final = 10
 _ALIVE, _FAILED = 1, 4
 _REMOTE_UPSTREAM = re.compile(r"upstream (\S+): \S+ in \S+ (is unreachable|uses its last known|has no known)")
+_NO_ENVOY: Final = "no Envoy is connected"
 _NODE_DOWN: Final = re.compile(rf"(?:[^']*: )?check '{SERF_HEALTH_NAME}' on ([^\s:]+)")  # a service's `why`
 
 
@@ -165,6 +166,7 @@ class Problem(msgspec.Struct, rename="pascal", frozen=True):
 
     proxy_id: str
     reason: str
+    service: str = ""
 
 
 class Envoy(msgspec.Struct, rename="pascal", frozen=True):
@@ -410,15 +412,28 @@ def _of_end(name: str, what: str, ends: datetime, now: datetime, days_low: int, 
     return Finding("certificates", name, "warning", f"{what} expires in {days} days", fix)
 
 
-def of_services(overview: Overview) -> Iterator[Finding]:
-    """Report a failure if all instances of a service are critical, and a warning if some are."""
+def of_services(overview: Overview, local: Sequence[Problem] = (), node: str = "") -> Iterator[Finding]:
+    """Report a failure if all instances of a service are critical, and a warning if some are.
+
+    `local` has the problems of the proxies on this `node`, which may be the cause.
+    """
+    stopped = {fold(one.service): one for one in local if _NO_ENVOY in one.reason}
     for service in overview.services:
         if service.critical:
             level: Level = "failure" if service.critical >= service.instances else "warning"
             fix = _health_fix(service)
+            if (problem := stopped.get(fold(service.name))) and f" on {node}: TCP connect" in service.why:
+                fix = f"{_NO_ENVOY} for the external proxy {problem.proxy_id}: {_envoy_fix(problem)}"
             yield Finding("services", service.name, level, service.why or f"{service.critical} critical", fix)
     if not any(service.critical for service in overview.services):
         yield Finding("services", "health", "well", f"{len(overview.services)} services, no instance is critical")
+
+
+def _envoy_fix(problem: Problem) -> str:
+    return (
+        f"start its Envoy, or run `mesh connect envoy -proxy-id {problem.proxy_id}`; for the built-in proxy, add "
+        '-release, or register it with Proxy.Config.owner = "worker" if it was registered as external'
+    )
 
 
 def _health_fix(service: Service) -> str:
@@ -427,8 +442,9 @@ def _health_fix(service: Service) -> str:
         return f"when the work is done, run on that node: mesh maint -disable{flag}"
     if "'Connect Sidecar Listening'" in service.why:
         return (
-            "run `mesh check` on that node; a sidecar listens only if its service has a port, so deregister a "
-            f'client-only service and register it with the sidecar check `alias_service = "{service.name}"`'
+            "run `mesh check` on that node; an external sidecar needs a running Envoy, and any sidecar listens only if "
+            "its service has a port, so deregister a client-only service and register it with the sidecar check "
+            f'`alias_service = "{service.name}"`'
         )
     if down := _NODE_DOWN.match(service.why):
         return f"start the agent on {down[1]}, or remove the node: mesh force-leave {down[1]}"
@@ -478,6 +494,8 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
         elif problem.reason.startswith("Envoy rejected") or "is not sent to Envoy" in problem.reason:
             is_down = True  # Envoy keeps the previous version, which may have outdated rules
             fix = "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy"
+        elif _NO_ENVOY in problem.reason:
+            fix = _envoy_fix(problem)
         elif "Envoys are connected" in problem.reason:
             fix = "give each Envoy a registration of its own; `mesh proxy-config envoy` lists the connected ones"
         elif "the CA does not issue" in problem.reason:

@@ -121,7 +121,7 @@ def of_redirections(transparent: frozenset[str] | None) -> Iterator[Finding]:
                 f"all connections of {service} fail: they are redirected to port {rules.outbound_port}, where "
                 "nothing listens"
             )
-            fix = f"start the agent, or run: mesh redirect-traffic -remove -proxy-id={proxy_id}"
+            fix = f"start the agent or the sidecar's Envoy, or run: mesh redirect-traffic -remove -proxy-id={proxy_id}"
             yield Finding("host", "redirection", "failure", text, fix)
         else:
             yield Finding("host", "redirection", "well", f"{service} is redirected")

@@ -32,6 +32,7 @@ from agent.cli.diagnosis.findings import (
 )
 from agent.cli.main import cli
 from agent.cli.observability.signals_view import ServiceRow, Silent, Traffic
+from agent.sidecars.external_proxies import NOT_CONNECTED
 from tests.support.loopback import free_ports
 
 GIB = 2**30
@@ -183,3 +184,18 @@ def test_a_host_without_an_agent_is_looked_at_by_itself(tmp_path) -> None:
     assert {one["Name"] for one in answer["Findings"]} == {"clock", "files", "disk", "ports"}
     assert all((one["Level"] == "well") == (one["Result"] == "ok") for one in answer["Findings"])
     assert done.exit_code == answer["Status"] == any(one["Level"] == "failure" for one in answer["Findings"])
+
+
+def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_back():
+    (finding,) = findings.of_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED),)))
+    assert "`mesh connect envoy -proxy-id web-sidecar-proxy`" in finding.mend
+    assert "-release" in finding.mend
+
+
+@pytest.mark.parametrize(("node", "is_cause"), [("n1", True), ("n2", False)])
+def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, is_cause):
+    why = "check 'Connect Sidecar Listening' on n1: TCP connect 10.0.0.1:21000: Connection refused"
+    local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web"),)
+    (finding,) = findings.of_services(Overview((Service("web", 1, 1, why),)), local, node)
+    assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
+    assert ("alias_service" in finding.mend) != is_cause
