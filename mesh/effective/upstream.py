@@ -79,13 +79,10 @@ def upstream_config(
     """Return an upstream's settings, given the caller's service-defaults. An invalid setting adds a warning."""
     name = upstream.destination_name
     settings = lenient_body(service_defaults).table("UpstreamConfig")
-    values = settings.table("Defaults").plain()
     mode = proxy_gateway_mode or _mode(settings.table("Defaults")) or _mode(lenient_body(service_defaults))
-    for override in settings.tables("Overrides") if upstream.is_to_service else ():
-        if (fold(override.text("Name")), override.text("Peer")) == (fold(name), upstream.destination_peer):
-            values |= override.plain()
-            mode = _mode(override) or mode
-    values |= camel_cased(upstream.config)
+    for override in _overrides(upstream, settings):
+        mode = _mode(override) or mode
+    values = upstream_values(upstream, service_defaults)
 
     def converted(convert: Callable[[Table], ValueT], field: str, where: str) -> ValueT:
         try:
@@ -106,6 +103,21 @@ def upstream_config(
         rate_limit=converted(rate_limit, "RateLimit", "rate_limit"),
         gateway_mode=upstream.mesh_gateway_mode or mode,
     )
+
+
+def upstream_values(upstream: Upstream, service_defaults: ConfigEntry | None) -> dict[str, object]:
+    """Return the merged settings of an upstream, with the names that service-defaults has for them."""
+    settings = lenient_body(service_defaults).table("UpstreamConfig")
+    values = settings.table("Defaults").plain()
+    for override in _overrides(upstream, settings):
+        values |= override.plain()
+    return values | camel_cased(upstream.config)
+
+
+def _overrides(upstream: Upstream, settings: LenientTable) -> list[LenientTable]:
+    wanted = fold(upstream.destination_name), upstream.destination_peer
+    overrides = settings.tables("Overrides") if upstream.is_to_service else ()
+    return [one for one in overrides if (fold(one.text("Name")), one.text("Peer")) == wanted]
 
 
 def _mode(settings: LenientTable) -> str:

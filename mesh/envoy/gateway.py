@@ -13,7 +13,7 @@ from mesh.envoy.edge import edge_filters, edge_settings
 from mesh.envoy.edge_tls import client_policy_digest, terminated_downstream
 from mesh.envoy.http import connection_manager
 from mesh.envoy.inbound import client_cert_settings
-from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_limit
+from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_balance, connection_limit
 from mesh.envoy.outbound import INSPECTION
 from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
@@ -55,6 +55,7 @@ def add_gateway(builder: Builder, listener: GatewayListener) -> None:
     fields = present(filter_chain_matcher=outcome["matcher"], listener_filters=filters)
     if filters == [TLS_INSPECTOR] and any(map(_server_may_speak_first, listener.chains)):
         fields |= INSPECTION
+    fields |= connection_balance(builder)
     rendered = [{"name": name, **one} for name, one in chains.by_name.items()]
     add_listener(builder, "gateway", listener.bind_address, listener.bind_port, rendered, "outbound", **fields)
 

@@ -23,7 +23,7 @@ from mesh.envoy.chain_matcher import (
     lookup,
 )
 from mesh.envoy.http import connection_manager
-from mesh.envoy.listeners import PUBLIC_LISTENER, TLS_INSPECTOR, add_listener, connection_limit
+from mesh.envoy.listeners import PUBLIC_LISTENER, TLS_INSPECTOR, add_listener, connection_balance, connection_limit
 from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import tcp_filters
@@ -69,6 +69,7 @@ def add_inbound(builder: Builder, listener: InboundListener) -> None:
         listener_filters_timeout=may_speak_first and duration(_SERVER_FIRST_S),
         continue_on_listener_filters_timeout=may_speak_first,
     )
+    fields |= connection_balance(builder)
     address, rendered = listener.bind_address, list(chains.by_name.values())
     add_listener(builder, PUBLIC_LISTENER, address, listener.bind_port, rendered, "inbound", **fields)
     if any(builder.options.revocations.values()):

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from mesh.envoy.builder import Builder
+from mesh.envoy.options import BALANCE_INBOUND, BALANCE_OUTBOUND
 from mesh.envoy.proto import extension, socket_address
 from mesh.envoy.resources import Json
 from mesh.proxy.liveness import keepalive_of
@@ -12,6 +13,8 @@ from mesh.proxy.tap import Direction
 from mesh.proxyconfig.listener import ListenerConfig
 
 PUBLIC_LISTENER: Final = "public_listener"
+CONNECTION_BALANCE: Final = "connection_balance_config"
+_EXACT_BALANCE: Final = "exact_balance"
 TLS_INSPECTOR: Final = extension(
     "envoy.filters.listener.tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector"
 )
@@ -38,6 +41,20 @@ def add_listener(
         **fields,
     }
     return name
+
+
+def connection_balance(builder: Builder, port: int | None = None) -> Json:
+    """Return a listener's field that spreads its connections over Envoy's threads.
+
+    `port` is the local port of an upstream, 0 for the transparent listener, or None for a listener of other callers.
+    """
+    options, key = builder.options, BALANCE_INBOUND if port is None else BALANCE_OUTBOUND
+    strategy = options.config.get(key) if port is None else options.outbound_balance.get(port)
+    if strategy == _EXACT_BALANCE:
+        return {CONNECTION_BALANCE: {_EXACT_BALANCE: {}}}
+    if strategy:
+        builder.approximate(f"{key} other than {_EXACT_BALANCE}", "the kernel assigns connections to threads")
+    return {}
 
 
 def stat_prefix(config: ListenerConfig) -> str:

@@ -1,16 +1,29 @@
 """The inputs of the renderer that a `SidecarConfig` lacks."""
 
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
+from mesh.effective.upstream import upstream_values
 from mesh.model.catalog import Proxy
+from mesh.model.config_entry import ConfigEntry
+from mesh.names import fold
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.proxy.trace_context import TraceForm
+from mesh.traffic.fields import lenient_body
+from mesh.traffic.not_followed import CENTRAL_OVERRIDES
+
+BALANCE_INBOUND: Final = "balance_inbound_connections"
+BALANCE_OUTBOUND: Final = "balance_outbound_connections"
+INBOUND_OVERRIDES: Final = ("envoy_public_listener_json", "envoy_local_cluster_json")
+UPSTREAM_OVERRIDES: Final = ("envoy_listener_json", "envoy_cluster_json")
+_BALANCE_KEYS: Final = (BALANCE_INBOUND, BALANCE_OUTBOUND)
+_BALANCE_FIELD: Final = "BalanceOutboundConnections"
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The `envoy_*` keys of a proxy's registration, and the settings that `WorkerConfig` has for all proxies."""
+    """A proxy's settings that only Envoy has, and the settings that `WorkerConfig` has for all proxies."""
 
     config: dict[str, object] = {}  # of `Proxy.Config`
     upstream_configs: dict[int, dict[str, object]] = {}  # of each upstream's `Config`, by its local port
@@ -22,13 +35,34 @@ class Options(msgspec.Struct, frozen=True):
     log_key: str = ""  # the secret with which Envoy sends its access logs to the agent; empty: it sends none
     upstreams: dict[int, tuple[str, str]] = {}  # the declared service and datacenter, by the upstream's local port
     revocations: dict[str, int] = {}  # how often access to a port or a gateway's chain was withdrawn, by name
+    outbound_balance: dict[int, object] = {}  # by the upstream's local port; at 0, that of the transparent listener
+    upstream_settings: tuple[tuple[str, int, str], ...] = ()  # an upstream, its local port, and a key that it sets
+    central_overrides: tuple[str, ...] = ()  # the fields of service-defaults that have an override
 
 
-def options_for(proxy: Proxy, shared: WorkerConfig) -> Options:
+def options_for(proxy: Proxy, shared: WorkerConfig, service_defaults: ConfigEntry | None = None) -> Options:
     """Return the options of a proxy. `proxy` must already include the values of proxy-defaults."""
     upstreams = {one.local_bind_port: _envoy_keys(one.config) for one in proxy.upstreams if one.local_bind_port}
+    central = lenient_body(service_defaults).table("UpstreamConfig")
+    defaults, overrides = central.table("Defaults"), central.tables("Overrides")
+    general = proxy.config.get(BALANCE_OUTBOUND)
+    balance = {
+        one.local_bind_port: upstream_values(one, service_defaults).get(_BALANCE_FIELD) or general
+        for one in proxy.upstreams
+    } | {0: defaults.text(_BALANCE_FIELD) or general}
+    declared = {(fold(one.destination_name), one.destination_peer): one.local_bind_port for one in proxy.upstreams}
+    settings = [
+        (one.destination_name, one.local_bind_port, key)
+        for one in proxy.upstreams
+        for key in filter(one.config.get, (*UPSTREAM_OVERRIDES, BALANCE_OUTBOUND))
+    ]
+    settings += (
+        (one.text("Name"), declared.get((fold(one.text("Name")), one.text("Peer")), 0), _BALANCE_FIELD)
+        for one in overrides
+        if one.text(_BALANCE_FIELD) and proxy.mode == "transparent"  # otherwise only declared upstreams are called
+    )
     return Options(
-        _envoy_keys(proxy.config),
+        _envoy_keys(proxy.config) | {key: proxy.config[key] for key in _BALANCE_KEYS if proxy.config.get(key)},
         {port: keys for port, keys in upstreams.items() if keys},
         shared.tracing_endpoint,
         shared.trace_sampling,
@@ -36,6 +70,11 @@ def options_for(proxy: Proxy, shared: WorkerConfig) -> Options:
         shared.trace_follows_callers,
         shared.directory,
         upstreams={one.local_bind_port: (one.destination_name, one.datacenter) for one in proxy.upstreams},
+        outbound_balance={port: one for port, one in balance.items() if one},
+        upstream_settings=tuple(settings),
+        central_overrides=tuple(
+            field for field in CENTRAL_OVERRIDES if any(one.text(field) for one in (defaults, *overrides))
+        ),
     )
 
 

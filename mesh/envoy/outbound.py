@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.http import connection_manager
-from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_limit
+from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_balance, connection_limit
 from mesh.envoy.overrides import override_upstream
 from mesh.envoy.proto import duration, present
 from mesh.envoy.resources import Json
@@ -36,7 +36,9 @@ def add_upstream(builder: Builder, listener: OutboundListener) -> None:
         for server_name, some in filters.items()
     ]
     inspection = {"listener_filters": [TLS_INSPECTOR], **INSPECTION} if len(chains) > 1 else {}
-    name = add_listener(builder, name, address, port, chains, "outbound", **inspection)
+    name = add_listener(
+        builder, name, address, port, chains, "outbound", **inspection, **connection_balance(builder, port)
+    )
     inbound = builder.sidecar.inbound
     if inbound is not None and inbound.bind_port == port:  # Envoy opens both, with SO_REUSEPORT
         feature = f"the listener {name} has the public listener's port"

@@ -10,7 +10,8 @@ from mesh.envoy.authorization.server_first import DELAYED_CONNECTION
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import GRPC_PREFIX, add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
-from mesh.envoy.listeners import PUBLIC_LISTENER
+from mesh.envoy.listeners import CONNECTION_BALANCE, PUBLIC_LISTENER
+from mesh.envoy.options import UPSTREAM_OVERRIDES
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
 from mesh.envoy.proto import present
 from mesh.envoy.resources import Json
@@ -31,12 +32,11 @@ def _named(builder: Builder, config: Mapping[str, object], key: str) -> Json | N
 
 def override_upstream(builder: Builder, keys: Mapping[str, object], listener: str, config: ListenerConfig) -> None:
     """Apply an upstream's `envoy_listener_json`, and its `envoy_cluster_json` to the cluster of its default target."""
-    if config.authorization is not None and not keys.keys().isdisjoint(("envoy_listener_json", "envoy_cluster_json")):
+    if config.authorization is not None and not keys.keys().isdisjoint(UPSTREAM_OVERRIDES):
         builder.approximate(f"overrides for the external host {config.authorization.service}", "they are not applied")
         return
     if (given := _named(builder, keys, "envoy_listener_json")) is not None:
-        del builder.listeners[listener]
-        builder.listeners[given["name"]] = given
+        _replace_listener(builder, listener, given)
     _override_cluster(builder, keys, "envoy_cluster_json", add_cluster(builder, config.router.target, config))
 
 
@@ -64,8 +64,16 @@ def override_inbound(builder: Builder) -> None:
     except _CannotAuthorize:
         builder.approximate(f"{key} has a filter chain without HTTP, but the service's protocol is HTTP", NOT_APPLIED)
     else:
-        del builder.listeners[name]
-        builder.listeners[given["name"]] = secured
+        _replace_listener(builder, name, secured)
+
+
+def _replace_listener(builder: Builder, name: str, given: Json) -> None:
+    """Replace a generated listener. Its balancing stays, unless the override has its own."""
+    if given["name"] != name and given["name"] in builder.listeners:
+        builder.approximate(f"the override of {name} has the name of another listener", NOT_APPLIED)
+        return
+    balance = builder.listeners.pop(name).get(CONNECTION_BALANCE)
+    builder.listeners[given["name"]] = {**present(connection_balance_config=balance), **given}
 
 
 class _CannotAuthorize(Exception):

@@ -9,6 +9,7 @@ from mesh.envoy.outbound import add_upstream
 from mesh.envoy.overrides import override_inbound
 from mesh.envoy.resources import Resources
 from mesh.envoy.transparent import add_transparent
+from mesh.envoy.unapplied import report_unapplied
 from mesh.proxy.sidecar_config import SidecarConfig
 
 
@@ -29,4 +30,5 @@ def render(sidecar: SidecarConfig, options: Options, former: Resources | None = 
             add_transparent(builder, listener)
     for socket in sidecar.gateway:
         add_gateway(builder, socket)
+    report_unapplied(builder)
     return builder.build()

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from mesh.envoy import chain_matcher as match
 from mesh.envoy.builder import Builder
-from mesh.envoy.listeners import TLS_INSPECTOR, add_listener
+from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_balance
 from mesh.envoy.outbound import INSPECTION, filters_by_server_name, outbound_config
 from mesh.envoy.proto import extension
 from mesh.envoy.resources import Json
@@ -78,6 +78,7 @@ class _Transparent:
             filter_chain_matcher=matcher,
             listener_filters=[_ORIGINAL_DESTINATION, *inspectors],
             **INSPECTION,
+            **connection_balance(self._builder, 0),
         )
 
     def _passthrough(self) -> Json:

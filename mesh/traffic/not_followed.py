@@ -25,14 +25,13 @@ _IDLE_KINDS = {
     "rate-limit": "set limits.request_limits in the agent configuration instead",
 }
 _IDLE_FIELDS = {
-    "service-defaults": (
-        "ExternalSNI",
-        "MaxRequestHeadersKB",
-        "BalanceInboundConnections",
-    ),
+    "service-defaults": ("ExternalSNI", "MaxRequestHeadersKB"),
     "proxy-defaults": ("FailoverPolicy", "PrioritizeByLocality"),
     "mesh": ("TLS", "ValidateClusters"),
 }
+# Envoy's JSON can open any port and run scripts. A config entry would offer that on every host of the service to anyone
+# with service:write, so only a registration on the host itself can have an override.
+CENTRAL_OVERRIDES = {"EnvoyListenerJSON": "envoy_listener_json", "EnvoyClusterJSON": "envoy_cluster_json"}
 
 
 def without_effect(entry: ConfigEntry) -> Iterator[str]:
@@ -42,6 +41,10 @@ def without_effect(entry: ConfigEntry) -> Iterator[str]:
     for name in _IDLE_FIELDS.get(entry.kind, ()):
         if entry.body.get(name):
             yield f"{name} has no effect yet"
+    upstreams = lenient_body(entry).table("UpstreamConfig")
+    for name, key in CENTRAL_OVERRIDES.items() if entry.kind == "service-defaults" else ():
+        if any(one.text(name) for one in (upstreams.table("Defaults"), *upstreams.tables("Overrides"))):
+            yield f"{name} has no effect: set {key} in the upstream's Config in the registration instead"
     for service in lenient_body(entry).tables("Services") if entry.kind == TERMINATING else ():
         if service.text("SNI") and not service.text("CAFile"):
             yield f"SNI of service {service.text('Name')} has no effect without CAFile: connections are in plaintext"

@@ -1,0 +1,29 @@
+"""Reports of the overrides and balancing settings that a proxy has, and that no part of the renderer applies."""
+
+from typing import Final
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.options import BALANCE_OUTBOUND, INBOUND_OVERRIDES, UPSTREAM_OVERRIDES
+from mesh.envoy.override_json import NOT_APPLIED
+
+_USE_UPSTREAM: Final = "set it in the Config of an upstream that has a local_bind_port"
+
+
+def report_unapplied(builder: Builder) -> None:
+    """Report each setting that has no listener or cluster to apply to, or that is set in the wrong place."""
+    sidecar, options = builder.sidecar, builder.options
+    for key in filter(options.config.get, (*INBOUND_OVERRIDES, *UPSTREAM_OVERRIDES)):
+        if sidecar.gateway:
+            builder.approximate(f"{key} in a gateway's Config", NOT_APPLIED)
+        elif key in UPSTREAM_OVERRIDES:
+            builder.approximate(f"{key} in the proxy's own Config", f"{NOT_APPLIED}; {_USE_UPSTREAM}")
+        elif sidecar.inbound is None:
+            builder.approximate(f"{key} without a public listener", NOT_APPLIED)
+    for setting in options.central_overrides:
+        builder.approximate(f"{setting} in service-defaults", f"{NOT_APPLIED}; {_USE_UPSTREAM}")
+    served = {one.bind_port for one in sidecar.outbound if one.role == "upstream"}
+    for name, port, key in options.upstream_settings:
+        if port not in served:
+            builder.approximate(f"{key} for the upstream {name}, which has no listener of its own", "it is not applied")
+    if sidecar.gateway and options.config.get(BALANCE_OUTBOUND):
+        builder.approximate(f"{BALANCE_OUTBOUND} in a gateway's Config", "it is not applied")
