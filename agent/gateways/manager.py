@@ -183,6 +183,7 @@ class GatewayManager:
             host.state,
             with_defaults=lambda service: as_proxy(service, self._cluster.chains.config),
             serves=lambda service: group_of(service) == group,
+            service_defaults=self._cluster.service_defaults,
         )
         self._instances[group] = GatewayInstance(registration, source, supervisor, plane, host, is_stored=is_stored)
         nursery.start_soon(self._run_instance, group, supervisor)

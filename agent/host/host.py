@@ -200,6 +200,7 @@ class Host:
             self.state,
             with_defaults=lambda service: self.sidecars.with_defaults(service),
             serves=lambda service: service.kind == SIDECAR_KIND,
+            service_defaults=lambda service: self.sidecars.service_defaults(service),
         )
         sidecars = SidecarManager(
             services=self.state,

@@ -9,6 +9,7 @@ import trio
 
 from agent.netns.protocol import UNKNOWN_NAMESPACE
 from agent.sidecars.data_plane import DataPlane
+from agent.sidecars.divided import DividedPlane
 from agent.sidecars.tracing import Tracing
 from agent.system.backoff import backoff_s
 from mesh.errors import Refused, Unreachable
@@ -34,7 +35,7 @@ class Delivery:
         self._tracing = tracing
         self._rng = rng
         self._is_current = False  # whether the current workers have the configurations in `accepted`
-        self._changes = 0  # calls of `worker_changed`
+        self._changes = 0  # of the workers or the directory
         self._refused: dict[str, SidecarConfig] = {}  # rejected configurations; not retried before `retry_at`
         # rejected configurations with the reason, for `refusal`
         self._refusals: dict[str, tuple[SidecarConfig, str]] = {}
@@ -45,6 +46,7 @@ class Delivery:
         """Replace the directory of services that the next `push` sends."""
         if directory is not self._directory and directory != self._directory:
             self._directory, self._is_current = directory, False
+            self._changes += 1
 
     def worker_changed(self) -> None:
         """Record that a worker was replaced. What the previous worker accepted or rejected no longer applies."""
@@ -69,8 +71,14 @@ class Delivery:
             self._refused.clear()
             self._is_current = self._is_current and not self.taken
 
+    def publish(self, wanted: Mapping[str, SidecarConfig]) -> None:
+        """Update the external proxies among these sidecars. A `push` may be in flight."""
+        if isinstance(self._data_plane, DividedPlane):
+            self._data_plane.publish(self._worker_config(wanted))
+
     async def push(self, wanted: Mapping[str, SidecarConfig]) -> None:
         """Send these sidecars to the workers. If some cannot be served, set `retry_at` to the time of the retry."""
+        self.publish(wanted)
         if not wanted and not self.accepted and not self._data_plane.running:
             return  # do not start a worker when there are no sidecars
         candidate = self._without_refused(wanted)
@@ -106,12 +114,14 @@ class Delivery:
                     forms[proxy_id] = served
         return forms
 
-    async def _configure(self, sidecars: Mapping[str, SidecarConfig]) -> None:
+    def _worker_config(self, sidecars: Mapping[str, SidecarConfig]) -> WorkerConfig:
         tracing = self._tracing
-        former, changes = self.taken, self._changes
         settings = tracing.endpoint, tracing.sampling, tracing.form, tracing.follows_callers
-        config = WorkerConfig(0, tuple(sidecars.values()), *settings, directory=self._directory)
-        self.taken = await self._data_plane.configure(config)
+        return WorkerConfig(0, tuple(sidecars.values()), *settings, directory=self._directory)
+
+    async def _configure(self, sidecars: Mapping[str, SidecarConfig]) -> None:
+        former, changes = self.taken, self._changes
+        self.taken = await self._data_plane.configure(self._worker_config(sidecars))
         for key in self.taken.keys() - former.keys():
             if self.taken[key].endswith(UNKNOWN_NAMESPACE) and any(
                 key in one.sockets for one in self.accepted.values()

@@ -1,6 +1,6 @@
 """The data plane that passes each proxy to its owner: a group of workers, or the xDS server."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -9,6 +9,7 @@ from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy
 from agent.sidecars.registrations import LocalServices
 from mesh.errors import Unreachable
 from mesh.model.catalog import Proxy, Service
+from mesh.model.config_entry import ConfigEntry
 from mesh.model.owners import socket_namespace
 from mesh.proxy.sidecar_config import ListenerKey, SidecarConfig, WorkerConfig
 
@@ -17,6 +18,7 @@ class DividedPlane:
     """A `DataPlane` for the sidecars of a host, or for one gateway.
 
     `with_defaults` merges config entries into a registration. `serves` selects the registrations of this data plane.
+    `service_defaults` returns that config entry of a service. Pass each configuration to `publish` and to `configure`.
     """
 
     def __init__(
@@ -27,15 +29,19 @@ class DividedPlane:
         *,
         with_defaults: Callable[[Service], Service],
         serves: Callable[[Service], bool],
+        service_defaults: Callable[[str], ConfigEntry | None] = lambda _service: None,
     ) -> None:
         self._workers = workers
         self._external = external
         self._services = services
         self._with_defaults = with_defaults
         self._serves = serves
+        self._service_defaults = service_defaults
         self._on_workers: dict[str, str] = {}  # the network namespace of each sidecar
         self._published: dict[str, ExternalProxy] = {}
-        self._settings = WorkerConfig(0)
+        self._held: set[str] = set()  # the proxies that the workers have, or are being sent
+        self._are_workers_empty = False  # whether they have accepted a configuration without proxies
+        self._settings = self._wanted = WorkerConfig(0)
 
     @property
     def running(self) -> bool:
@@ -68,69 +74,94 @@ class DividedPlane:
 
         return unsubscribe
 
+    def published(self, proxy_id: str) -> SidecarConfig | None:
+        """Return the configuration that this data plane has given the xDS server for a proxy, if any."""
+        return self._published[proxy_id].sidecar if proxy_id in self._published else None
+
+    def publish(self, config: WorkerConfig) -> None:
+        """Pass the external proxies of `config` to the xDS server, without waiting for the workers.
+
+        A proxy that changes its owner moves only in `configure`, once the workers have closed or opened its ports.
+        """
+        self._wanted = config
+        present = {sidecar.proxy_id for sidecar in config.sidecars}
+        self._withdraw(self._published.keys() - present)
+        sidecars = [
+            one for one in config.sidecars if self._is_external(one.proxy_id) and one.proxy_id not in self._held
+        ]
+        if sidecars and (settings := replace(config, sidecars=())) != self._settings:
+            self._settings = settings
+        for sidecar in sidecars:
+            former = self._published.get(sidecar.proxy_id)
+            if former is None:
+                self._put(self._with_registration(ExternalProxy(sidecar, Proxy(), self._settings)))
+            elif former.sidecar is not sidecar or former.settings is not self._settings:
+                self._put(former._replace(sidecar=sidecar, settings=self._settings))
+
     async def configure(self, config: WorkerConfig) -> Mapping[ListenerKey, str]:
-        """Configure the workers, and then the external proxies, whose ports the workers have closed by then."""
-        own: list[SidecarConfig] = []
-        others: list[SidecarConfig] = []
-        for sidecar in config.sidecars:
-            proxy_id = sidecar.proxy_id
-            if (service := self._registration(proxy_id)) is not None:
-                # An external proxy may name any namespace, which the workers must not enter after a new registration.
-                is_outdated = sidecar.network_namespace not in (
-                    socket_namespace(service),
-                    self._on_workers.get(proxy_id),
-                )
-                if self._external.owners.is_external(proxy_id):
-                    others.append(sidecar)
-                elif not is_outdated:
-                    own.append(sidecar)
-            elif proxy_id in self._published:  # a deregistered proxy drains with its last owner
-                others.append(sidecar)
-            elif proxy_id in self._on_workers:
-                own.append(sidecar)
+        """Configure the workers with their proxies of `config`, and then complete the changes of owners."""
+        own = tuple(filter(self._is_for_workers, config.sidecars))
+        given_back = [one for one in self._published if not self._is_external(one)]
+        self._held |= {sidecar.proxy_id for sidecar in own}
         taken: Mapping[ListenerKey, str] = {}
         try:
-            if own or self._on_workers or self._workers.running:  # a host with only Envoys starts no worker
-                taken = await self._workers.configure(replace(config, sidecars=tuple(own)))
+            # A host with only Envoys starts no worker, and does not wait for one that has nothing left to close.
+            if own or self._on_workers or (self._workers.running and not self._are_workers_empty):
+                self._are_workers_empty = False
+                taken = await self._workers.configure(replace(config, sidecars=own))
+                self._are_workers_empty = not own
         except Unreachable:
-            self._publish(config, others)  # a new deny must reach Envoy even while the workers are down
+            self._move(own, given_back)  # a takeover must work even while the workers are down
             raise
         self._on_workers = {sidecar.proxy_id: sidecar.network_namespace for sidecar in own}
-        self._publish(config, others)
+        self._move(own, given_back)
         return taken
 
+    def _move(self, own: Iterable[SidecarConfig], given_back: Iterable[str]) -> None:
+        self._held = {sidecar.proxy_id for sidecar in own}
+        self._withdraw([one for one in given_back if one in self._published and not self._is_external(one)])
+        self.publish(self._wanted)
+
+    def _is_external(self, proxy_id: str) -> bool:
+        """Return whether the proxy is for the xDS server. A deregistered proxy drains with its last owner."""
+        if self._external.owners.is_external(proxy_id) and self._registration(proxy_id) is not None:
+            return True
+        return proxy_id in self._published and self._registration(proxy_id) is None
+
+    def _is_for_workers(self, sidecar: SidecarConfig) -> bool:
+        proxy_id = sidecar.proxy_id
+        if self._is_external(proxy_id):
+            return False
+        if (service := self._registration(proxy_id)) is None:
+            return proxy_id in self._on_workers
+        # An external proxy may name any namespace, which the workers must not enter after a new registration.
+        return sidecar.network_namespace in (socket_namespace(service), self._on_workers.get(proxy_id))
+
     def refresh(self) -> None:
-        """Read the registrations again, because the `envoy_*` keys are not in a `SidecarConfig`."""
-        for proxy_id, former in tuple(self._published.items()):
-            proxy = self._proxy_of(proxy_id)
-            if proxy is not None and proxy != former.proxy:
-                self._put(former._replace(proxy=proxy))
+        """Read the registrations and service-defaults again, because a `SidecarConfig` lacks Envoy's own settings."""
+        for former in tuple(self._published.values()):
+            if (proxy := self._with_registration(former)) != former:
+                self._put(proxy)
 
     def _registration(self, proxy_id: str) -> Service | None:
         service = self._services.service(proxy_id)
         return service if service is not None and self._serves(service) else None
 
-    def _proxy_of(self, proxy_id: str) -> Proxy | None:
-        service = self._registration(proxy_id)
-        return None if service is None else self._with_defaults(service).proxy
+    def _with_registration(self, external: ExternalProxy) -> ExternalProxy:
+        service = self._registration(external.sidecar.proxy_id)
+        proxy = None if service is None else self._with_defaults(service).proxy
+        if proxy is None:
+            return external
+        return external._replace(proxy=proxy, service_defaults=self._service_defaults(proxy.destination_service_name))
 
     def close(self) -> None:
         """Withdraw the configurations of the external proxies."""
-        self._publish(self._settings, [])
+        self.publish(WorkerConfig(0))
 
-    def _publish(self, config: WorkerConfig, sidecars: list[SidecarConfig]) -> None:
-        settings = replace(config, sidecars=())
-        if sidecars and settings != self._settings:
-            self._settings = settings
-        for proxy_id in self._published.keys() - {sidecar.proxy_id for sidecar in sidecars}:
+    def _withdraw(self, proxy_ids: Iterable[str]) -> None:
+        for proxy_id in proxy_ids:
             if self._published.pop(proxy_id) is self._external.get(proxy_id):  # else a new gateway has the ID
                 self._external.put(proxy_id, None)
-        for sidecar in sidecars:
-            former = self._published.get(sidecar.proxy_id)
-            proxy = self._proxy_of(sidecar.proxy_id) if former is None else former.proxy
-            is_same = former is not None and former.sidecar is sidecar and former.settings is self._settings
-            if proxy is not None and not is_same:
-                self._put(ExternalProxy(sidecar, proxy, self._settings))
 
     def _put(self, proxy: ExternalProxy) -> None:
         self._published[proxy.sidecar.proxy_id] = proxy

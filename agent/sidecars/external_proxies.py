@@ -11,6 +11,7 @@ import trio
 from agent.services.owners import ProxyOwners
 from agent.system.subscribers import Subscribers
 from mesh.model.catalog import Proxy
+from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 
 NOT_CONNECTED = "the proxy is external, and no Envoy is connected for it; start one with `mesh connect envoy`"
@@ -25,6 +26,7 @@ class ExternalProxy(NamedTuple):
     sidecar: SidecarConfig
     proxy: Proxy
     settings: WorkerConfig
+    service_defaults: ConfigEntry | None = None
 
 
 class ExternalStatus(NamedTuple):

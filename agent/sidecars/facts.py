@@ -257,6 +257,10 @@ class ClusterFacts:
             return service
         return replace(service, proxy=with_defaults(service.proxy, self.chains.config))
 
+    def service_defaults(self, service: str) -> ConfigEntry | None:
+        """Return the service-defaults of a service, if that entry is known here."""
+        return self.chains.config.service(service).entry("service-defaults")
+
     # -- watches
 
     async def run(self) -> None:

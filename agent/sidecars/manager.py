@@ -26,6 +26,7 @@ from agent.sidecars.chains import Outdated
 from agent.sidecars.data_plane import DataPlane
 from agent.sidecars.delivery import Delivery
 from agent.sidecars.departures import Departures
+from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.isolation import Isolation
@@ -42,6 +43,7 @@ from agent.system.turn import Turn
 from agent.workers.usage import ServiceUsage
 from mesh.acl.tenants import Tenants
 from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import Asks, ListServiceHealth, ListVirtualIps, MatchIntentions
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without
 from mesh.proxy.sidecar_config import SidecarConfig
@@ -113,6 +115,7 @@ class SidecarManager:
         self._key_sets = key_sets or KeySets(rng)
         self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials)
         self._credentials = credentials
+        self._divided = supervisor if isinstance(supervisor, DividedPlane) else None
         self._delivery = Delivery(supervisor, tracing, rng)
         self._registrations = Registrations(services)
         self._sidecars: dict[str, Sidecar] = {}
@@ -187,7 +190,7 @@ class SidecarManager:
     def serves(self, proxy_id: str) -> bool:
         """Return whether its owner serves the sidecar, possibly with the configuration of an earlier agent."""
         if self._external is not None and self._is_external(proxy_id):
-            return proxy_id in self._delivery.accepted and self._external.status(proxy_id).streams > 0
+            return self._served(proxy_id) is not None and self._external.status(proxy_id).streams > 0
         if self._delivery.has_told or self._data_plane.fresh:
             return proxy_id in self._delivery.accepted
         service = self._registrations.by_id.get(proxy_id)
@@ -202,8 +205,13 @@ class SidecarManager:
     def _is_external(self, proxy_id: str) -> bool:
         return self._external is not None and self._external.owners.is_external(proxy_id)
 
+    def _served(self, proxy_id: str) -> SidecarConfig | None:
+        """Return the configuration that the sidecar's owner has. Envoy's may be ahead of the last push."""
+        published = None if self._divided is None else self._divided.published(proxy_id)
+        return published or self._delivery.accepted.get(proxy_id)
+
     def _problems_of(self, proxy_id: str) -> Iterator[str]:
-        rendered, accepted = self._renderer.last(proxy_id), self._delivery.accepted.get(proxy_id)
+        rendered, accepted = self._renderer.last(proxy_id), self._served(proxy_id)
         yield from rendered.warnings
         yield from () if self._credentials is None else self._credentials.problems(proxy_id)
         yield from filter(None, map(self._key_sets.problem, rendered.key_sources))
@@ -226,6 +234,10 @@ class SidecarManager:
     def with_defaults(self, service: Service) -> Service:
         """Return the service with the locally known defaults from config entries merged into its proxy."""
         return self._cluster.with_defaults(service)
+
+    def service_defaults(self, service: str) -> ConfigEntry | None:
+        """Return the service-defaults of a local service."""
+        return self._cluster.service_defaults(service)
 
     def subscribe_defaults(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Register a callback for when `with_defaults` may change its result. Return a function that removes it."""
@@ -352,7 +364,7 @@ class SidecarManager:
         known = departed | self._departures.ids
         if not known:
             return
-        served = {proxy_id for proxy_id in known if proxy_id in self._delivery.accepted}
+        served = {proxy_id for proxy_id in known if self._served(proxy_id) is not None}
         registered = {proxy_id for proxy_id in known if proxy_id not in departed and self._is_registered(proxy_id)}
         kept = self._departures.update(served=served, registered=registered, now=trio.current_time())
         gone = known - kept - registered
@@ -416,9 +428,37 @@ class SidecarManager:
         await self._deliver()
 
     async def _deliver(self) -> None:
+        self._update_directory()
+        async with trio.open_nursery() as nursery:
+            if self._divided is not None:
+                nursery.start_soon(self._update_envoys, self._divided)
+            await self._delivery.push(self._servable())
+            nursery.cancel_scope.cancel()
+
+    async def _update_envoys(self, plane: DividedPlane) -> None:
+        """Render and publish the external sidecars while a push waits for the workers, which may hang."""
+        has_changes = False
+        try:
+            while True:
+                with trio.move_on_after(math.inf if self._may_push() else GATE_CHECK_S):
+                    await self._dirty.wait()
+                await trio.sleep(COALESCE_S)
+                self._dirty, has_changes = trio.Event(), has_changes or self._dirty.is_set()
+                if not self._may_push():
+                    continue
+                turn = Turn()
+                for proxy_id in [one for one in self._unrendered if self._is_external(one) or plane.published(one)]:
+                    self._render(proxy_id)
+                    await turn.share()
+                self._update_directory()
+                self._delivery.publish(self._servable())
+        finally:
+            if has_changes:
+                self._dirty.set()  # the workers still need them
+
+    def _update_directory(self) -> None:
         # Without reports of usage, nothing would load a service for the connections that wait.
         self._delivery.set_directory({} if self._usage is None else self._cluster.mesh_services().directory)
-        await self._delivery.push(self._servable())
 
     def _may_push(self) -> bool:
         """Return whether enough state has arrived to push a configuration.
@@ -446,7 +486,7 @@ class SidecarManager:
         if proxy_id in self._outdated and (self._delivery.has_told or self._data_plane.fresh):
             return
         leaf = self._certificates.leaf(proxy_id)
-        config = accepted = self._delivery.accepted.get(proxy_id)
+        config = accepted = self._served(proxy_id)
         if leaf is not None and self._knows_default:
             config = self._renderer.render(sidecar, leaf, self._leaves.roots, accepted) or accepted
         self._wanted.put(proxy_id, None if config is None else self._isolation.confine(sidecar, config))

@@ -1,13 +1,15 @@
 """The conversion between the values of `mesh.xds` and protobuf."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.system.turn import Turn
+from agent.system.slices import run_sliced
 from agent.xds.protos import Message, from_dict, message_class
+from agent.xds.threads import in_thread
 from mesh.envoy.resources import CLUSTER, ENDPOINTS, EXTENSION, LISTENER, ROUTES, SECRET, Json, Resources
 from mesh.errors import InvalidRequest
 from mesh.xds.messages import Request, Resource, Response, Snapshot, version_of
@@ -75,17 +77,23 @@ class Encoder:
 
     async def encode(self, resources: Resources) -> Snapshot:
         """Return the encoded resources. Other tasks run meanwhile."""
-        turn = Turn()
+        types = dict(self._types)
         for type_url, values in resources.by_type.items():
-            former = self._types.get(type_url) or _Encoded({}, {}, {}, {})
+            former = types.get(type_url) or _Encoded({}, {}, {}, {})
             if former.values is not values:
-                self._types[type_url] = await _encode(type_url, values, former, turn)
-        return {type_url: encoded.resources for type_url, encoded in self._types.items()}
+                types[type_url] = _Encoded(values, {}, {}, {})
+                steps = _encode(type_url, former, types[type_url])
+                if type_url == ENDPOINTS:  # they change most often, and must not wait for another proxy's render
+                    await run_sliced(steps, is_urgent=True)
+                else:  # one listener or route configuration can take a second
+                    await in_thread(partial(list, steps))
+        self._types = types
+        return {type_url: encoded.resources for type_url, encoded in types.items()}
 
 
-async def _encode(type_url: str, values: Mapping[str, Json], former: _Encoded, turn: Turn) -> _Encoded:
-    encoded = _Encoded(values, {}, {}, {})
-    for name, value in values.items():
+def _encode(type_url: str, former: _Encoded, encoded: _Encoded) -> Generator[None, None, None]:
+    """Fill in `encoded` from its values, and yield after each one that had to be converted."""
+    for name, value in encoded.values.items():
         if former.values.get(name) is value and name not in former.problems:
             encoded.resources[name] = former.resources[name]
             if name in former.members:
@@ -101,8 +109,7 @@ async def _encode(type_url: str, values: Mapping[str, Json], former: _Encoded, t
         except InvalidRequest as error:
             encoded.problems[name] = str(error)
         encoded.resources[name] = Resource(version_of(value), body)
-        await turn.share()
-    return encoded
+        yield
 
 
 def _assignment(value: Json, former: Mapping[bytes, Message]) -> tuple[Message, dict[bytes, Message]]:

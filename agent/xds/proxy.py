@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -10,6 +11,8 @@ from msgspec.structs import replace
 from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy, ExternalStatus
 from agent.xds.encoding import NOUNS, Encoder, printable
 from agent.xds.records import ProxyRecords
+from agent.xds.threads import in_thread
+from mesh.envoy.endpoint_changes import with_new_endpoints
 from mesh.envoy.options import options_for
 from mesh.envoy.render import render
 from mesh.envoy.resources import LISTENER, Resources
@@ -64,9 +67,13 @@ class ServedProxy:
         """Return the resources for a configuration."""
         async with self._rendering:
             if source is not self._source:
-                record, options = self._records.update(source.sidecar), options_for(source.proxy, source.settings)
+                sidecar, former = source.sidecar, self._resources
+                record = self._records.update(sidecar)
+                options = options_for(source.proxy, source.settings, source.service_defaults)
                 options = replace(options, log_key=record.log_key, revocations=record.revocations)
-                resources = render(source.sidecar, options, self._resources)
+                resources = None if former is None else with_new_endpoints(former, sidecar, options)
+                if resources is None:
+                    resources = await in_thread(partial(render, sidecar, options, former))
                 self._snapshot = await self._encoder.encode(resources)
                 self._source, self._resources = source, resources
             return self._snapshot

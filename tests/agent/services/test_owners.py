@@ -4,19 +4,25 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from agent.ca.leaves import LeafManager
 from agent.definitions import service_definition
 from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
+from agent.sidecars import HostFacts, SidecarManager, Tracing
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS
 from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
+from mesh.model.command import IntentionUpsert
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.intention import Intention
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.traffic.not_followed import not_followed
 from tests.support.acl_states import rights
-from tests.support.managed_sidecars import Worker
+from tests.support.certificates import NOW_S
+from tests.support.managed_sidecars import Worker, settle
+from tests.support.state_backend import StateBackend, WallClock
 
 WEB = "web-sidecar-proxy"
 NOMAD = {"Meta": {"external-source": "nomad"}}
@@ -46,7 +52,9 @@ class Started:
     async def configure(self, *names, **changes):
         """Send the sidecars of these services, and return the proxy IDs that the workers and Envoy then have."""
         sidecars = [SidecarConfig(f"{name}-sidecar-proxy", name, "dc1", "x.consul", "", "", "", ()) for name in names]
-        await self.plane.configure(WorkerConfig(0, tuple(replace(one, **changes) for one in sidecars)))
+        config = WorkerConfig(0, tuple(replace(one, **changes) for one in sidecars))
+        self.plane.publish(config)
+        await self.plane.configure(config)
         served = self.worker.configs[-1].sidecars if self.worker.configs else ()
         return [one.proxy_id for one in served], list(self.external.ids)
 
@@ -205,15 +213,16 @@ async def test_a_deregistered_external_proxy_drains_without_ever_reaching_a_work
     assert agent.worker.attempts == 0
 
 
-async def test_envoy_is_configured_while_the_workers_are_down_but_not_when_they_reject_the_configuration():
+async def test_envoy_is_configured_while_the_workers_are_down_or_reject_their_configuration():
     agent = await started(None, meshed(**NOMAD), meshed("api"))
     agent.worker.unreachable = True
     with pytest.raises(Unreachable):
         await agent.configure("web", "api", locality="first")
+    assert agent.external.get(WEB).sidecar.locality == "first"
     agent.worker.unreachable, agent.worker.refuses = False, lambda _config: "no"
     with pytest.raises(Refused):
         await agent.configure("web", "api", locality="second")
-    assert agent.external.get(WEB).sidecar.locality == "first"
+    assert agent.external.get(WEB).sidecar.locality == "second"
 
 
 async def test_a_changed_override_is_published_without_a_new_configuration():
@@ -222,3 +231,51 @@ async def test_a_changed_override_is_published_without_a_new_configuration():
     await agent.state.add_service(meshed(config={"envoy_local_cluster_json": "{}"}, **NOMAD))
     agent.plane.refresh()
     assert agent.external.get(WEB).proxy.config == {"envoy_local_cluster_json": "{}"}
+
+
+async def test_a_proxy_that_is_taken_over_reaches_envoy_only_after_the_workers_have_closed_it(autojump_clock, nursery):
+    agent = await started(None, meshed())
+    await agent.configure("web")
+    await agent.assign("external")
+    agent.worker.delay_s = 10
+    nursery.start_soon(agent.configure, "web")
+    await settle()
+    assert not agent.external.ids
+    await settle(10)
+    assert await agent.configure("web") == ([], [WEB])
+    assert agent.worker.attempts == 2  # workers without proxies are not waited for again
+
+
+async def test_a_hung_worker_does_not_delay_envoy_and_gets_the_changes_afterwards(autojump_clock, nursery):
+    agent, clock = await started(None, meshed(Port=80, **NOMAD), meshed("api", Port=81)), WallClock(NOW_S)
+    backend = StateBackend(clock)
+    await backend.authority.ensure_root()
+    leaves = LeafManager(backend=backend, runtime=clock, datacenter="dc1", data_dir=None)
+    manager = SidecarManager(
+        services=agent.state,
+        leaves=leaves,
+        backend=backend,
+        supervisor=agent.plane,
+        runtime=clock,
+        host=HostFacts("dc1", "0.0.0.0", default_allow=True),
+        tracing=Tracing(),
+        external=agent.external,
+    )
+    await nursery.start(leaves.run)
+    await nursery.start(manager.run)
+    await settle(1)
+
+    def denied(sidecar):
+        return {rule.source for rule in sidecar.inbound.intentions if rule.action == "deny"}
+
+    agent.worker.delay_s, attempts = 10, agent.worker.attempts
+    for caller in ("first", "second"):
+        await backend.apply(IntentionUpsert(Intention(caller, "*", "deny")))
+        await settle()
+        assert caller in denied(agent.external.get(WEB).sidecar)
+    await agent.state.add_service(meshed("cart", **NOMAD))
+    await settle(1)
+    assert (set(agent.external.ids), agent.worker.attempts) == ({WEB, "cart-sidecar-proxy"}, attempts)
+    agent.external.subscribe((updated := []).append)
+    await settle(30)
+    assert ([denied(one) for one in agent.worker.configs[-1].sidecars], updated) == ([{"first", "second"}], [])

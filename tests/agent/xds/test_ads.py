@@ -1,6 +1,7 @@
 """The xDS server on an in-memory connection, in the moments between a new registration and its configuration."""
 
 import random
+import sys
 from urllib.parse import unquote
 
 import h2.config
@@ -78,6 +79,9 @@ class Agent:
             client.send_data(1, b"\0" + len(data).to_bytes(4) + data)
         await transport.send_all(client.data_to_send())
         await trio.testing.wait_all_tasks_blocked()
+        while trio.testing.active_thread_count():
+            await trio.testing.wait_all_threads_completed()
+            await trio.testing.wait_all_tasks_blocked()
         events = client.receive_data(bytes(await transport.receive_some()))
         await transport.aclose()
         messages = (one.data[5:] for one in events if isinstance(one, h2.events.DataReceived))
@@ -125,3 +129,16 @@ async def test_an_envoy_that_reconnects_after_its_proxy_was_given_back_loses_its
     )
     assert (response.type_url, list(response.removed_resources)) == (LISTENER, ["public"])
     assert "the agent's workers run the proxy" in error
+
+
+async def test_the_event_loop_neither_renders_nor_encodes_a_listener(agent):
+    await agent.register()
+    agent.publish()
+    on_loop, former = set(), sys.getprofile()
+    sys.setprofile(lambda frame, _event, _argument: on_loop.add(frame.f_code.co_name))
+    try:
+        (response,), _ = await agent.exchange({"type_url": LISTENER})
+    finally:
+        sys.setprofile(former)
+    assert len(response.resources) == 1
+    assert on_loop & {"snapshot", "add_listener", "from_dict"} == {"snapshot"}
