@@ -9,6 +9,7 @@ import pytest
 from mesh.proxyconfig.server_names import service_server_name
 from tests.datacenters.gateway_trials import PORT, call, is_routed, peer_through_gateways, sites
 from tests.support.gateway_listeners import browser
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.usefixtures("in_envoy", "no_nacks")
 
@@ -37,9 +38,13 @@ def test_a_peer_reaches_only_exported_services(sites):
 def test_a_name_selects_no_cluster_of_the_bootstrap_and_only_local_clients_reach_other_datacenters(
     sites, module_envoys
 ):
-    def connect(server_name: str, source: str = "127.0.0.1") -> None:
-        with socket.create_connection((sites.east.addresses["wan"], PORT), 20, (source, 0)) as sock:
-            browser().wrap_socket(sock, server_hostname=server_name).close()
+    def connects(server_name: str) -> bool:
+        try:
+            with socket.create_connection((sites.east.addresses["wan"], PORT), 20, ("127.0.0.1", 0)) as sock:
+                browser().wrap_socket(sock, server_hostname=server_name).close()
+        except OSError:
+            return False
+        return True
 
     def agent_connections() -> str:
         return module_envoys.running[sites.east.agent, "wan"].admin("/stats?filter=local_agent.upstream_cx_total")
@@ -47,10 +52,9 @@ def test_a_name_selects_no_cluster_of_the_bootstrap_and_only_local_clients_reach
     sites.west.backend("db")
     call(sites, "local", "db")
     name = service_server_name("db", "west", json.loads(sites.west.agent.get("/v1/connect/ca/roots"))["TrustDomain"])
-    connect(name)
+    wait_until(lambda: connects(name), timeout_s=60)  # db may have moved, and the call used an open connection
     before = agent_connections()
-    with pytest.raises(OSError):
-        connect("local_agent")
+    assert not connects("local_agent")
     assert agent_connections() == before
 
     gateway = {"Kind": "proxy-defaults", "Name": "global", "Config": {"local_networks": ["192.0.2.0/24"]}}
