@@ -77,6 +77,7 @@ class World:
     def __init__(self, agent: AgentProcess) -> None:
         self.agent = agent
         self.apps: dict[str, Shown] = {}
+        self.proxy_config: Mapping[str, object] = {}  # of the sidecars that are registered next
         self._called: list[App] = []
         self._upstreams: dict[tuple[str, str], int] = {}
         self._sidecars: dict[str, int] = {}  # their ports by instance
@@ -115,7 +116,7 @@ class World:
             for one in calls
         ]  # fmt: skip
         self._sidecars[name] = FIRST_SIDECAR_PORT + self._count
-        proxy = {"local_service_address": self.agent.address, "upstreams": upstreams}
+        proxy = {"local_service_address": self.agent.address, "upstreams": upstreams, "config": self.proxy_config}
         sidecar = {
             "port": FIRST_SIDECAR_PORT + self._count,
             "address": self.agent.address,

@@ -14,18 +14,18 @@ PAGE = (Path(__file__).parents[2] / "docs/how-to/authorization-policies.md").rea
 DRY_RUN = POLICY.replace("metadata:\n", 'metadata:\n  annotations: {istio.io/dry-run: "true"}\n')
 
 
-def test_a_dry_run_is_counted_and_leaves_intentions_enforced(tmp_path):
+def test_a_dry_run_is_counted_and_leaves_intentions_enforced(tmp_path, proxies):
     with world(tmp_path, "-hcl", 'telemetry { prometheus_retention_time = "60s" }') as mesh:
         mesh.agent.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
         mesh.serve("api")
         mesh.call_from("web", "api")
+        proxies.start([(mesh.agent, "web")], [(mesh.agent, "api")])
         mesh.mesh("apply", "-f", "-", stdin=POLICY)
         mesh.wait(lambda: mesh.ask("/admin", of="api").status == 403)
 
         mesh.mesh("apply", "-f", "-", stdin=DRY_RUN)
         mesh.wait(lambda: mesh.ask("/admin", of="api").status == 200)
-        counter = re.compile(r'mesh_intentions_audit_denied_total\{[^}]*source="web"[^}]*\} 1\b')
-        mesh.wait(lambda: counter.search(mesh.agent.get("/v1/agent/metrics?format=prometheus").decode()))
+        mesh.wait(lambda: proxies.has_audited_once(mesh.agent, "web", "api"))
         assert "NOT enforced" in mesh.agent.get("/v1/resources").decode()
 
         mesh.mesh("intention", "create", "-deny", "web", "api")

@@ -61,7 +61,7 @@ def statuses(agent):
         return []
 
 
-def test_only_an_entitled_token_gives_its_sidecar_a_namespace(agent):
+def test_only_an_entitled_token_gives_its_sidecar_a_namespace(agent, proxies):
     call(agent, "PUT", "/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
     call(agent, "PUT", "/v1/connect/intentions/exact?source=web&destination=api", {"Action": "allow"})
     rules = [{"from": [{"source": {"namespaces": ["prod"], "principals": ["cluster.local/ns/prod/sa/web"]}}]}]
@@ -77,6 +77,7 @@ def test_only_an_entitled_token_gives_its_sidecar_a_namespace(agent):
         upstream = {"destination_name": "api", "local_bind_address": agent.address, "local_bind_port": port}
         namespace = "dev" if name == "dev" else "prod"
         register(agent, "web", name, port + 9000, tokens[name]["SecretID"], [upstream], namespace=namespace)
+    proxies.start([(agent, name) for name in PORTS], [(agent, "api")], token=ROOT_TOKEN)
     wait_until(lambda: statuses(agent) == [200, 403, 403], why=lambda: f"{statuses(agent)}\n{agent.log.read_text()}")
 
     missing = "lacks permission 'service:write' on \"/ns/prod/sa/web\""

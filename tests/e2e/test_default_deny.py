@@ -33,13 +33,15 @@ def checked(agent: AgentProcess) -> str:
     return CliRunner().invoke(cli, ["check", f"-http-addr={agent.address}:{agent.http}"]).output
 
 
-def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path):
-    with cluster_of(tmp_path, "-proxy-workers=1", servers=1, clients=1, server_flags=(DENY,)) as cluster:
+def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path, proxies):
+    options = {"server_flags": (DENY,), "settings": proxies.agent_settings()}
+    with cluster_of(tmp_path, "-proxy-workers=1", servers=1, clients=1, **options) as cluster:
         (server,), (client,) = cluster.servers, cluster.clients
         with closing(Meshed(cluster, [client])) as mesh:
             client.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
             client.register("api", APP_PORT, sidecar_port=API_SIDECAR_PORT)
             client.register("web", APP_PORT, sidecar_port=WEB_SIDECAR_PORT, upstreams={"api": TO_API})
+            proxies.start([(client, "web")], [(client, "api")])
             statuses = set()
             wait_until(lambda: statuses.add(mesh.ask()[0]) or statuses & {200, 403})
             assert 200 not in statuses

@@ -20,12 +20,13 @@ POLICY = selector(app="api") | {
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory):
+def mesh(tmp_path_factory, proxies):
     with world(tmp_path_factory.mktemp("explain"), "-proxy-workers=1") as made:
         made.serve("api", "api-1", version="v1")
         made.serve("api", "api-2", version="v2")
         made.serve("vault")
         made.call_from("web", "api")
+        proxies.start([(made.agent, "web")], [(made.agent, instance) for instance in made.apps])
         made.agent.intend("web", "vault", "deny")
         made.wait(lambda: made.ask(of="api").status == 200)
         yield made

@@ -19,8 +19,8 @@ def configure(agent, kind, name, **fields):
 
 
 @pytest.fixture
-def agent(tmp_path):
-    agent = AgentProcess("s1", tmp_path, "-server", "-bootstrap-expect=1")
+def agent(tmp_path, proxies):
+    agent = AgentProcess("s1", tmp_path, "-server", "-bootstrap-expect=1", settings=proxies.agent_settings())
     cluster = Cluster([agent], [])
     try:
         agent.start()
@@ -30,7 +30,7 @@ def agent(tmp_path):
         cluster.close()
 
 
-def test_calls_of_one_connection_are_split_and_allowed_by_method(agent):
+def test_calls_of_one_connection_are_split_and_allowed_by_method(agent, proxies):
     configure(agent, "service-defaults", "shop", Protocol="grpc")
     apps = {}
     for version in ("v1", "v2"):
@@ -47,6 +47,7 @@ def test_calls_of_one_connection_are_split_and_allowed_by_method(agent):
     configure(agent, "service-splitter", "shop", Splits=splits)
     rules = [{"Action": "deny", "HTTP": {"PathExact": DROP.decode()}}, {"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
     configure(agent, "service-intentions", "shop", Sources=[{"Name": "web", "Permissions": rules}])
+    proxies.start([(agent, "web")], [(agent, f"shop-{version}") for version in apps])
 
     def statuses(path, count=1):
         try:

@@ -21,14 +21,18 @@ from tests.support.istio_gateways import gateway, text_of
 pytestmark = pytest.mark.e2e
 
 
+def add_services(mesh):
+    for version in ("v1", "v2"):
+        mesh.serve("orders", f"orders-{version}", version=version)
+        mesh.serve("inventory", f"inventory-{version}")
+    mesh.serve("vault", namespace="production")
+    mesh.call_from("web", "orders", "inventory", "vault", "payments.example")
+
+
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory):
     with world(tmp_path_factory.mktemp("resources")) as made:
-        for version in ("v1", "v2"):
-            made.serve("orders", f"orders-{version}", version=version)
-            made.serve("inventory", f"inventory-{version}")
-        made.serve("vault", namespace="production")
-        made.call_from("web", "orders", "inventory", "vault", "payments.example")
+        add_services(made)
         yield made
 
 
@@ -64,7 +68,8 @@ def test_a_canary_gets_its_header_and_its_share(mesh, apply):
     assert json.loads(mesh.agent.get("/v1/discovery-chain/orders"))["Chain"]["Protocol"] == "http"
 
 
-def test_a_failing_instance_is_ejected_and_its_requests_are_repeated(mesh, apply):
+def explained_after_an_ejection(mesh, apply):
+    """Check that a failing instance is ejected at no request's cost, and return what `mesh explain` prints then."""
     told = apply(RESILIENCE)
     assert "h2UpgradePolicy" not in told  # it is in force
     assert "retries: this field is a Mesh extension" in told
@@ -76,10 +81,14 @@ def test_a_failing_instance_is_ejected_and_its_requests_are_repeated(mesh, apply
         broken.seen = well.seen = 0
         assert {mesh.ask(of="inventory").app for _ in range(20)} == {"inventory-v2"}
         assert broken.seen == 0
-        explained = mesh.mesh("explain", "-from", "web", "-to", "inventory")
-        assert re.search(r"inventory-v1-sidecar-proxy \S+ ejected by sidecars on dev", explained)
+        return mesh.mesh("explain", "-from", "web", "-to", "inventory")
     finally:
         broken.status = 200
+
+
+def test_a_failing_instance_is_ejected_and_its_requests_are_repeated(mesh, apply):
+    explained = explained_after_an_ejection(mesh, apply)
+    assert re.search(r"inventory-v1-sidecar-proxy \S+ ejected by sidecars on dev", explained)
 
 
 def test_strict_takes_no_plain_connection_in_its_namespace(mesh, apply):

@@ -16,10 +16,10 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory):
+def world(tmp_path_factory, proxies):
     """Every test leaves it complete and healthy."""
-    settings = {"connect": {"test_ca_leaf_root_change_spread": "2s"}}
-    with meshed(tmp_path_factory.mktemp("traffic"), settings=settings) as made:
+    settings = {"connect": {"test_ca_leaf_root_change_spread": "2s"}, **proxies.agent_settings()}
+    with meshed(tmp_path_factory.mktemp("traffic"), proxies=proxies, settings=settings) as made:
         yield made
 
 
@@ -97,7 +97,7 @@ def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, str
     caller.kill()
     changed = {"Provider": "consul", "Config": {"LeafCertTTL": "24h", "PrivateKeyType": "rsa", "PrivateKeyBits": 2048}}
     other.put("/v1/connect/ca/configuration", changed)
-    wait_until(lambda: vouched_for_by_both_roots(other, "echo"))
+    wait_until(lambda: world.proxies.has_intermediate(other, "echo"))
     assert new_stream_works(world)  # the caller's worker has heard of the old root only
     away.start()
     away.wait_ready()
@@ -108,18 +108,12 @@ def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, str
     for agent in (leader, caller):
         agent.start()
         agent.wait_ready()
-    wait_until(lambda: vouched_for_by_both_roots(caller, "web") and vouched_for_by_both_roots(caller, "api"))
+    wait_until(lambda: all(world.proxies.has_intermediate(caller, service) for service in ("web", "api")))
     world.wait_instances("c1", "c2")
     load.wait(100)
     assert load.failures == []
     assert echoes(stream)
     assert new_stream_works(world)
-
-
-def vouched_for_by_both_roots(agent, service):
-    """Whether every worker of the agent has a certificate of the service that leads to the old root as well."""
-    workers = json.loads(agent.get(f"/v1/agent/proxy/config?service={service}"))["Workers"]
-    return all("intermediate" in {row["Kind"] for row in worker["Certificates"]} for worker in workers)
 
 
 def test_every_flip_of_an_intention_takes_effect(world):
@@ -261,14 +255,14 @@ def test_an_agent_that_leaves_costs_no_request_and_its_own_host_still_calls_othe
 
 
 def test_a_killed_agents_worker_serves_on_and_the_next_agent_takes_it_over(world, load, stream):
-    agent, worker = world.web, world.web.worker_pid()
+    agent, worker = world.web, world.proxies.pid(world.web, "web")
     agent.kill()
     load.wait(200)
     assert new_stream_works(world)
     agent.start()
     agent.wait_ready()
     load.wait(100)
-    assert agent.worker_pid() == worker
+    assert world.proxies.pid(agent, "web") == worker
     assert load.failures == []
     assert echoes(stream)
     # What changes from now on reaches the old worker: its endpoints, and its own intentions.
@@ -280,7 +274,7 @@ def test_a_killed_agents_worker_serves_on_and_the_next_agent_takes_it_over(world
     wait_until(lambda: {world.ask()[0] for _ in range(10)} == {403})
     assert world.web.request("DELETE", "/v1/connect/intentions/exact?source=*&destination=api")[0] == 200
     world.wait_instances("c1", "c2")
-    assert agent.worker_pid() == worker
+    assert world.proxies.pid(agent, "web") == worker
 
 
 def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, load, stream):
@@ -291,15 +285,15 @@ def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, 
     assert new_stream_works(world)
     assert echoes(stream)
     # Nor does an agent that starts knowing nothing, with nobody to ask, take anything from its worker.
-    worker = world.web.worker_pid()
+    worker = world.proxies.pid(world.web, "web")
     world.web.kill()
     world.web.start()
     wait_until(lambda: world.web.get("/v1/agent/services"))
     load.wait(600)  # longer than it would take the agent to act on what it does not know
     assert new_stream_works(world)
-    assert world.web.worker_pid() == worker
+    assert world.proxies.pid(world.web, "web") == worker
     # An agent that does know gives a new worker what the last one had, without the servers.
-    world.cluster.clients[1].kill_workers()
+    world.proxies.crash(world.cluster.clients[1])
     load.wait(200)
     world.wait_instances("c1", "c2")
     wait_until(lambda: _tries(new_stream_works, world))

@@ -11,6 +11,7 @@ from agent.cli.main import cli
 from tests.support.field_table import manifest
 from tests.support.namespaces import Host, hosts, needs_namespaces
 from tests.support.processes import AgentProcess, wait_until
+from tests.support.proxies import Proxies
 from tests.support.socket_peers import Application, Peer, get
 
 pytestmark = [pytest.mark.e2e, pytest.mark.interop, needs_namespaces]
@@ -21,11 +22,12 @@ APPLICATION_USER, TILL_USER = 1000, 1001  # not root, who runs the agents and th
 class World:
     """`web` on one host, `api` (HTTP) and `mail` (whose server speaks first) on a second, and a third outside."""
 
-    def __init__(self, folder: Path, made: list[Host]) -> None:
+    def __init__(self, folder: Path, made: list[Host], proxies: Proxies) -> None:
         self.web, self.api, self.outside = made
+        self._proxies, settings = proxies, proxies.agent_settings()
         self.agents = {
-            self.web: AgentProcess("web", folder, "-server", "-bootstrap-expect=1"),
-            self.api: AgentProcess("api", folder, f"-retry-join={self.web.address}"),
+            self.web: AgentProcess("web", folder, "-server", "-bootstrap-expect=1", settings=settings),
+            self.api: AgentProcess("api", folder, f"-retry-join={self.web.address}", settings=settings),
         }
         self.applications: list[Application] = []
 
@@ -45,10 +47,17 @@ class World:
         api.register("api", 8080, sidecar_port=21000, proxy={"transparent_proxy": {"dialed_directly": True}})
         # The default address: the sidecar's own check asks on loopback then, too.
         api.register("mail", 25, sidecar_port=21001, proxy={"local_service_address": "127.0.0.1"})
+        self.start_sidecars(self.web, "web")
+        self.start_sidecars(self.api, "api", "mail")
         wait_until(lambda: self.redirect(self.web, "-service=web").exit_code == 0)  # once its sidecar listens
         wait_until(lambda: self.redirect(self.api, "-service=api", "-proxy-outbound-port=0").exit_code == 0)
         wait_until(lambda: self.ask(self.virtual_address("api"), 80)[0] == 200)
         wait_until(self.greets)
+
+    def start_sidecars(self, host: Host, *services: str) -> None:
+        instances = [(self.agents[host], service) for service in services]
+        with host.entered():
+            self._proxies.start(**{"callers" if host is self.web else "callees": instances})
 
     def close(self) -> None:
         for application in self.applications:
@@ -83,10 +92,10 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def world(tmp_path_factory: pytest.TempPathFactory, proxies: Proxies) -> Iterator[World]:
     """Every test leaves it as it was."""
     with hosts(3) as made, made[0].entered():
-        built = World(tmp_path_factory.mktemp("transparent"), made)
+        built = World(tmp_path_factory.mktemp("transparent"), made, proxies)
         try:
             built.start()
             yield built
@@ -122,6 +131,7 @@ def test_services_of_one_host_keep_their_identities_by_their_users(world: World)
     agent, address = world.agents[world.web], world.virtual_address("api")
     transparent = {"mode": "transparent", "transparent_proxy": {"outbound_listener_port": 15002}}
     agent.register("till", 8090, sidecar_port=21002, proxy=transparent)
+    world.start_sidecars(world.web, "till")
     wait_until(lambda: world.redirect(world.web, "-service=till", f"-only-uid={TILL_USER}").exit_code == 0)
     wait_until(lambda: world.ask(address, 80, user_id=TILL_USER)[0] == 200)
     agent.intend("till", "api", "deny")
@@ -174,6 +184,7 @@ def test_each_port_of_a_service_is_reached_by_its_number_and_has_its_own_mtls_mo
     sidecar = {"port": 21003, "proxy": {"transparent_proxy": {"dialed_directly": True}}}
     listed = [{"name": name, "port": port} for name, port in ports.items()]
     api.put("/v1/agent/service/register", {"name": "store", "ports": listed, "connect": {"sidecar_service": sidecar}})
+    world.start_sidecars(world.api, "store")
     permissive = {"selector": {"matchLabels": {"app": "store"}}, "portLevelMtls": {"8101": {"mode": "PERMISSIVE"}}}
     web.put("/v1/config", {"Kind": "mesh", "AllowEnablingPermissiveMutualTLS": True})
     web.put("/v1/resources", manifest("PeerAuthentication", permissive))

@@ -4,44 +4,57 @@ import http.client
 import json
 import os
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from types import ModuleType
+
+import pytest
 
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
 from tests.support.loopback import free_ports
 from tests.support.processes import AgentProcess, wait_until
+from tests.support.proxies import Instance, Proxies
 
 GRPC_PORT = 8502
 SETTINGS = {"ports": {"grpc": GRPC_PORT}}  # for agents without -dev
 SIDES = ("caller", "both", "callee")  # that Envoy runs; in this order, each Envoy starts once
-# Routes are the caller's matter, and their many tests take long. ENVOY_ALL_SIDES=1 repeats them on every side.
-ROUTE_SIDES = SIDES if os.environ.get("ENVOY_ALL_SIDES") else ("both",)
+# For the trials that would take too long on every side. ENVOY_ALL_SIDES=1 runs them on every side too.
+SOME_SIDES = SIDES if os.environ.get("ENVOY_ALL_SIDES") else ("both",)
 READY_S = 60.0
-
-Instance = tuple[AgentProcess, str]  # a service ID on an agent
 
 
 class Envoy:
     """The Envoy of one service instance or gateway."""
 
-    def __init__(self, agent: AgentProcess, instance: str, folder: Path) -> None:
-        registered = json.loads(agent.get(f"/v1/agent/service/{instance}"))
+    def __init__(self, agent: AgentProcess, instance: str, folder: Path, token: str = "") -> None:
+        self._query = f"?token={token}" if token else ""
+        registered = json.loads(agent.get(f"/v1/agent/service/{instance}{self._query}"))
         self.agent, self.proxy_id = agent, instance if registered.get("Kind") else f"{instance}-sidecar-proxy"
         self.log = folder / f"envoy-{agent.name}-{instance}.log"
         self._admin = agent.address, free_ports(1)[0]
         service = registered["Service"]
         self._assign("external")
         address = AgentAddress(host=agent.address, port=GRPC_PORT)
-        arguments = BootstrapArguments(proxy_id=self.proxy_id, service=service, agent=address, admin=self._admin)
-        path = self.log.with_suffix(".json")
-        path.write_text(json.dumps(bootstrap(arguments, config={})))
-        command = ["envoy", "-c", str(path), "--concurrency", "1", "--log-level", "warning", "--disable-hot-restart"]
+        arguments = BootstrapArguments(
+            proxy_id=self.proxy_id, service=service, agent=address, admin=self._admin, token=token
+        )
+        self._bootstrap = self.log.with_suffix(".json")
+        self._bootstrap.write_text(json.dumps(bootstrap(arguments, config={})))
+        self.start()
+
+    def start(self) -> None:
+        flags = ["--concurrency", "1", "--log-level", "warning", "--disable-hot-restart", "--drain-time-s", "1"]
         with self.log.open("ab") as log:
-            self._process = subprocess.Popen([*command, "--drain-time-s", "1"], stdout=log, stderr=log)
+            self._process = subprocess.Popen(["envoy", "-c", str(self._bootstrap), *flags], stdout=log, stderr=log)
+
+    @property
+    def pid(self) -> int:
+        """The ID of its process, or 0 if that has ended."""
+        return self._process.pid if self._process.poll() is None else 0
 
     def _assign(self, owner: str) -> None:
-        self.agent.put(f"/v1/agent/proxy/owner/{self.proxy_id}", {"Owner": owner})
+        self.agent.put(f"/v1/agent/proxy/owner/{self.proxy_id}{self._query}", {"Owner": owner})
 
     def admin(self, path: str) -> str:
         """Return a page of the admin interface, or "" if it is not served."""
@@ -64,6 +77,10 @@ class Envoy:
         assert lines, self.log.read_text()
         return [line for line in lines if not line.endswith(": 0")]
 
+    def is_draining(self) -> bool:
+        lines = self.admin("/stats?filter=listener_manager.total_.*_draining").splitlines()
+        return any(not line.endswith(": 0") for line in lines)
+
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
@@ -80,14 +97,14 @@ class Envoys:
         self._folder = folder
         self.running: dict[Instance, Envoy] = {}
 
-    def run(self, instances: Iterable[Instance]) -> None:
+    def run(self, instances: Iterable[Instance], token: str = "") -> None:
         """Have Envoy run the sidecars of exactly these instances. The workers get the others back."""
         wanted = list(instances)
         for one in self.running.keys() - wanted:
             self.running.pop(one).give_back()
         for one in wanted:
             if one not in self.running:
-                self.running[one] = Envoy(*one, self._folder)
+                self.running[one] = Envoy(*one, self._folder, token)
         for envoy in self.running.values():
             envoy.wait_ready()
 
@@ -97,11 +114,68 @@ class Envoys:
 
     def run_side(self, side: str, callers: Iterable[Instance], callees: Iterable[Instance]) -> None:
         """Have Envoy run one of `SIDES`."""
-        self.run([*(() if side == "callee" else callers), *(() if side == "caller" else callees)])
+        self.run(_on_side(side, callers, callees))
 
     def assert_no_nacks(self) -> None:
         for envoy in self.running.values():
             assert envoy.rejections() == [], envoy.log.read_text()
+
+
+class EnvoyProxies(Proxies):
+    """Envoy on one of `SIDES`, and the built-in proxy on the other."""
+
+    def __init__(self, group: Envoys, side: str) -> None:
+        self.envoys, self.side = group, side
+
+    def agent_settings(self) -> Mapping[str, object]:
+        return SETTINGS
+
+    def registration(self, role: str) -> Mapping[str, object]:
+        return {"config": {"owner": "external"}} if self.side in (role, "both") else {}
+
+    def start(self, callers: Iterable[Instance] = (), callees: Iterable[Instance] = (), *, token: str = "") -> None:
+        self.envoys.run([*self.envoys.running, *_on_side(self.side, callers, callees)], token)
+
+    def pid(self, agent: AgentProcess, instance: str) -> int:
+        envoy = self.envoys.running.get((agent, instance))
+        return envoy.pid if envoy else super().pid(agent, instance)
+
+    def crash(self, agent: AgentProcess) -> None:
+        """Also start each Envoy again, as its supervisor would."""
+        self.envoys.assert_no_nacks()  # the counters end with the process
+        super().crash(agent)
+        for envoy in self.envoys.running.values():
+            if envoy.agent is agent:
+                envoy.kill()
+                envoy.start()
+        self.start()
+
+    def has_intermediate(self, agent: AgentProcess, service: str) -> bool:
+        envoy = self.envoys.running.get((agent, service))
+        if envoy is None:
+            return super().has_intermediate(agent, service)
+        secrets = json.loads(envoy.admin("/config_dump?resource=dynamic_active_secrets"))["configs"]
+        [leaf] = [one["secret"]["tls_certificate"] for one in secrets if "tls_certificate" in one["secret"]]
+        return leaf["certificate_chain"]["inline_string"].count("BEGIN CERTIFICATE") > 1
+
+    def has_audited_once(self, agent: AgentProcess, source: str, service: str) -> bool:
+        """Envoy counts the call, and the agent's log names the caller."""
+        envoy = self.envoys.running.get((agent, service))
+        if envoy is None:
+            return super().has_audited_once(agent, source, service)
+        count = sum(int(line.split()[-1]) for line in envoy.admin("/stats?filter=shadow_denied").splitlines())
+        return count == 1 and f"from {source} to {service} would have been denied" in agent.log.read_text()
+
+
+def _on_side(side: str, callers: Iterable[Instance], callees: Iterable[Instance]) -> list[Instance]:
+    return [*(() if side == "callee" else callers), *(() if side == "caller" else callees)]
+
+
+def all_tests(module: ModuleType, *, without: Mapping[str, str]) -> dict[str, object]:
+    """Return a module's tests in their order, for a trial's `globals()`. `without` has the reason for each omission."""
+    found = {name: test for name, test in vars(module).items() if name.startswith("test_")}
+    assert without.keys() <= found.keys()
+    return {name: test for name, test in found.items() if name not in without}
 
 
 @contextmanager
@@ -113,3 +187,8 @@ def envoys(folder: Path) -> Iterator[Envoys]:
     finally:
         for envoy in made.running.values():
             envoy.kill()
+
+
+def on_sides(sides: Iterable[str]) -> list[pytest.MarkDecorator]:
+    """Return the `pytestmark` of a trial whose tests use the fixture `proxies`."""
+    return [pytest.mark.parametrize("proxies", sides, indirect=True), pytest.mark.usefixtures("checked_proxies")]

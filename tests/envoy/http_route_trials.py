@@ -18,12 +18,12 @@ from tests.e2e.test_http_routes import (  # noqa: F401
     test_requests_are_shared_by_weight,
     test_the_most_specific_match_decides_wherever_it_stands,
 )
-from tests.envoy.harness import ROUTE_SIDES
+from tests.envoy.harness import SOME_SIDES
 
 pytestmark = pytest.mark.usefixtures("side", "no_nacks")
 
 
-@pytest.fixture(scope="module", params=ROUTE_SIDES)
+@pytest.fixture(scope="module", params=SOME_SIDES)
 def side(request, mesh, module_envoys):  # noqa: F811
     callers, callees = ([(mesh.agent, one) for one in names] for names in (("web", "guest"), ("shop", "red", "blue")))
     module_envoys.run_side(request.param, callers, callees)

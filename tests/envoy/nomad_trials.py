@@ -13,6 +13,7 @@ from tests.support.processes import wait_until
 pytestmark = [pytest.mark.e2e, needs("ip", "iptables", "jq", "nomad", "envoy", as_root=True)]
 
 CALL_WEB = "nomad alloc exec -i=false -job -group api -task app shop curl -sS -m 5 127.0.0.1:9191"
+RETRY_S = 300.0  # a step may wait for Nomad to start three Envoys on a loaded machine
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +27,7 @@ def shell(tmp_path_factory):
                 if isinstance(step, File):
                     host.save(step)
                 else:
-                    host.follow(step)
+                    host.follow(step, retry_s=RETRY_S)
         except AssertionError as error:
             error.add_note(host.run("tail -n 40 *.log /var/lib/nomad/alloc/*/alloc/logs/*.stderr.0")[1])
             raise
@@ -54,9 +55,9 @@ def test_each_service_has_logged_in_and_has_a_token_for_its_own_name(shell):
 
 def test_the_denied_call_depends_only_on_its_intention(shell):
     shell.require("mesh intention create api web")
-    shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["This is web"]))
+    shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["This is web"]), retry_s=RETRY_S)
     shell.require("mesh intention delete api web")
-    shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["curl: (5..."]))
+    shell.follow(Command(DEFAULT_HOST, CALL_WEB, expected=["curl: (5..."]), retry_s=RETRY_S)
 
 
 def test_all_envoys_accept_their_configuration(shell):

@@ -2,35 +2,26 @@
 
 import pytest
 
-from tests.e2e.test_traffic import (  # noqa: F401
-    _tries,
-    load,
-    new_stream_works,
-    stream,
-    test_a_deny_closes_matching_streams_and_leaves_other_traffic_alone,
-    test_checks_and_exposed_paths_go_through_the_sidecar,
-    test_every_flip_of_an_intention_takes_effect,
-    test_routes_of_config_entries_take_effect_and_their_removal_restores,
-)
-from tests.envoy.harness import SETTINGS, SIDES
+from tests.e2e import test_traffic as original
+from tests.e2e.test_traffic import load, stream  # noqa: F401
+from tests.envoy.harness import SETTINGS, SIDES, all_tests, on_sides
+from tests.envoy.outage_trials import OUTAGES
 from tests.support.meshed_cluster import meshed
-from tests.support.processes import wait_until
 
-pytestmark = pytest.mark.usefixtures("side", "no_nacks")
+pytestmark = on_sides(SIDES)
+
+ONLY_FOR_WORKERS = {
+    "test_a_killed_worker_is_replaced_and_serves_what_the_last_one_did": "an agent does not start Envoy",
+    "test_workers_are_replaced_through_the_api_without_a_failed_request": "the API replaces only workers",
+    "test_an_instance_whose_worker_dies_costs_no_request": "it kills one of two workers; outage_trials.py kills Envoy",
+}
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory):
-    with meshed(tmp_path_factory.mktemp("traffic"), "-proxy-workers=1", servers=1, settings=SETTINGS) as made:
+def world(tmp_path_factory, proxies):
+    folder = tmp_path_factory.mktemp("traffic")
+    with meshed(folder, "-proxy-workers=1", servers=1, proxies=proxies, settings=SETTINGS) as made:
         yield made
-
-
-@pytest.fixture(scope="module", params=SIDES)
-def side(request, world, module_envoys):
-    callees = [*((agent, "api") for agent in world.api_on), (world.api_on[-1], "echo")]
-    module_envoys.run_side(request.param, [(world.web, "web")], callees)
-    world.wait_instances("c1", "c2")
-    wait_until(lambda: _tries(new_stream_works, world))
 
 
 def test_an_application_that_dies_costs_no_request(world, load):  # noqa: F811
@@ -42,10 +33,4 @@ def test_an_application_that_dies_costs_no_request(world, load):  # noqa: F811
     assert load.failures == []
 
 
-def test_a_rate_limit_applies_to_each_instance(world):
-    defaults = {"Kind": "service-defaults", "Name": "api", "Protocol": "http"}
-    limit = {"RequestsPerSecond": 1, "RequestsMaxBurst": 5}
-    world.web.put("/v1/config", {**defaults, "RateLimits": {"InstanceLevel": limit}})
-    wait_until(lambda: [world.ask()[0] for _ in range(20)].count(429) > 15)
-    world.web.put("/v1/config", defaults)
-    world.wait_instances("c1", "c2")
+globals().update(all_tests(original, without=ONLY_FOR_WORKERS | dict.fromkeys(OUTAGES, "in outage_trials.py")))

@@ -71,9 +71,9 @@ class Shell:
         source.write_text(file.text)
         self.require(f"install -D -m 644 {source} {file.name}")
 
-    def follow(self, command: Command) -> None:
+    def follow(self, command: Command, *, retry_s: float = RETRY_S) -> None:
         """Run the command until it prints what the page shows: a change takes a moment to reach the sidecars."""
-        deadline = time.monotonic() + RETRY_S
+        deadline = time.monotonic() + retry_s
         first = last = self.run(command.text)
         while not command.is_satisfied_by(*last):
             assert time.monotonic() < deadline, (

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.proxies import Proxies
 from tests.support.socket_peers import Application, get
 
 APP_PORT, ECHO_PORT = 8080, 8081
@@ -16,8 +17,9 @@ TO_API, TO_ECHO = 9191, 9192
 class Meshed:
     """A cluster whose first client runs `web`; `api` runs on the agents given, `echo` on the last of these."""
 
-    def __init__(self, cluster: Cluster, api_on: list[AgentProcess]) -> None:
+    def __init__(self, cluster: Cluster, api_on: list[AgentProcess], proxies: Proxies | None = None) -> None:
         self.cluster = cluster
+        self.proxies = proxies or Proxies()
         self.web = cluster.clients[0]
         self.api_on = api_on
         self.apps = {agent.name: Application(agent.address, APP_PORT, name=agent.name) for agent in api_on}
@@ -27,11 +29,13 @@ class Meshed:
         """Registers everything, and waits until each instance has answered `web`."""
         for name in ("web", "api"):
             self.web.put("/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
+        caller, callee = map(self.proxies.registration, ("caller", "callee"))
         for agent in self.api_on:
-            agent.register("api", APP_PORT, sidecar_port=API_SIDECAR_PORT)
-        self.api_on[-1].register("echo", ECHO_PORT, sidecar_port=ECHO_SIDECAR_PORT)
+            agent.register("api", APP_PORT, sidecar_port=API_SIDECAR_PORT, proxy=callee)
+        self.api_on[-1].register("echo", ECHO_PORT, sidecar_port=ECHO_SIDECAR_PORT, proxy=callee)
         upstreams = {"api": TO_API, "echo": TO_ECHO}
-        self.web.register("web", APP_PORT, sidecar_port=WEB_SIDECAR_PORT, upstreams=upstreams)
+        self.web.register("web", APP_PORT, sidecar_port=WEB_SIDECAR_PORT, upstreams=upstreams, proxy=caller)
+        self.proxies.start([(self.web, "web")], [*((one, "api") for one in self.api_on), (self.api_on[-1], "echo")])
         self.wait_instances(*self.apps)
         wait_until(lambda: json.loads(self.web.get("/v1/health/connect/echo?passing") or b"[]"))
 
@@ -53,10 +57,12 @@ class Meshed:
 
 
 @contextmanager
-def meshed(folder: Path, *flags: str, api_on_all: bool = False, **options: object) -> Iterator[Meshed]:
+def meshed(
+    folder: Path, *flags: str, api_on_all: bool = False, proxies: Proxies | None = None, **options: object
+) -> Iterator[Meshed]:
     """Three servers and two clients; `api` on both clients, or on every agent."""
     with cluster_of(folder, *flags, **options) as cluster:
-        made = Meshed(cluster, cluster.agents if api_on_all else cluster.clients)
+        made = Meshed(cluster, cluster.agents if api_on_all else cluster.clients, proxies)
         try:
             made.register()
             yield made
