@@ -1,5 +1,6 @@
 """`mesh agent`: loads the configuration from flags and files, and runs the agent."""
 
+import atexit
 import gc
 import secrets
 import sys
@@ -77,6 +78,7 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
     except ConfigError as error:
         click.echo(f"mesh agent: {error}", err=True)
         status = 1
+    atexit.register(gc.freeze)  # the interpreter's last collections would delay the exit by seconds on a busy host
     sys.exit(status)
 
 
