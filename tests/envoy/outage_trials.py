@@ -5,6 +5,7 @@ import pytest
 from tests.e2e import test_traffic as original
 from tests.e2e.test_traffic import load, stream, world  # noqa: F401
 from tests.envoy.harness import SOME_SIDES, on_sides
+from tests.support.field_table import manifest
 from tests.support.processes import wait_until
 
 pytestmark = on_sides(SOME_SIDES)
@@ -17,7 +18,8 @@ OUTAGES = (
     "test_a_killed_agents_worker_serves_on_and_the_next_agent_takes_it_over",
     "test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too",
 )
-RETRIES = 7  # no default policy has this number
+# No default has these numbers. The default of 3 concurrent retries is too few for the connections of `load`.
+RETRIES, CONCURRENT_RETRIES = 7, 99
 
 
 @pytest.fixture
@@ -25,18 +27,19 @@ def retried_resets(world):  # noqa: F811
     """Add the retry policy without which Envoy does not resend a request that another sidecar has lost."""
     caller = world.proxies.envoys.running.get((world.web, "web"))
     if caller is None:
-        yield
         return
 
     def has_policy():
-        return f'"num_retries": {RETRIES}' in caller.admin("/config_dump?resource=dynamic_route_configs")
+        dump = caller.admin("/config_dump")
+        settings = f'"num_retries": {RETRIES}', f'"max_retries": {CONCURRENT_RETRIES}'
+        return all(one in dump for one in settings) and "dynamic_warming_clusters" not in dump
 
-    route = {"Destination": {"NumRetries": RETRIES, "RetryOn": ["reset", "connect-failure"]}}
-    world.web.put("/v1/config", {"Kind": "service-router", "Name": "api", "Routes": [route]})
+    policy = {
+        "retries": {"attempts": RETRIES, "retryOn": "reset"},
+        "connectionPool": {"http": {"maxRetries": CONCURRENT_RETRIES}},
+    }
+    world.web.put("/v1/resources", manifest("DestinationRule", {"host": "api", "trafficPolicy": policy}))
     wait_until(has_policy)
-    yield
-    assert world.web.request("DELETE", "/v1/config/service-router/api")[0] == 200
-    wait_until(lambda: not has_policy())
 
 
 globals().update({name: getattr(original, name) for name in OUTAGES})
