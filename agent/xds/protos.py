@@ -5,6 +5,7 @@ from functools import cache
 from importlib.resources import files
 from typing import Any, Final
 
+import msgspec
 from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -36,7 +37,8 @@ def from_dict(type_name: str, value: dict[str, Any]) -> Message:
     """Convert protobuf's JSON form to a message. Raise InvalidRequest for an unknown field or an invalid value."""
     message = message_class(type_name)()
     try:
-        return json_format.ParseDict(value, message, descriptor_pool=_pool())
+        # The parser removes each "@type" while it works, and other threads may be reading the same value.
+        return json_format.ParseDict(msgspec.to_builtins(value), message, descriptor_pool=_pool())
     except (json_format.ParseError, TypeError, ValueError, AttributeError, LookupError, ArithmeticError) as error:
         # The text has a prefix for each level of nesting, and may end with a list of all valid fields.
         reason = str(error).partition("\n")[0].rstrip(".")

@@ -24,6 +24,15 @@ async def test_only_changed_resources_are_encoded_again():
     assert second[CLUSTER]["b"].version != first[CLUSTER]["b"].version
 
 
+def test_a_value_that_proxies_share_is_never_changed_by_its_conversion():
+    class ReadOnly(dict):
+        def __delitem__(self, key):
+            pytest.fail(f"{key} was removed")
+
+    message = from_dict(LISTENER, listener(ReadOnly({"@type": TCP_PROXY, "cluster": "a"})))
+    assert message.filter_chains[0].filters[0].typed_config.type_url == TCP_PROXY
+
+
 async def test_an_assignment_with_reused_endpoints_equals_one_that_is_converted_whole():
     def group(priority, *ports):
         members = [{"endpoint": {"address": {"socket_address": {"port_value": port}}}} for port in ports]
