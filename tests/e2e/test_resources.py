@@ -68,13 +68,13 @@ def test_a_canary_gets_its_header_and_its_share(mesh, apply):
     assert json.loads(mesh.agent.get("/v1/discovery-chain/orders"))["Chain"]["Protocol"] == "http"
 
 
-def explained_after_an_ejection(mesh, apply):
+def explained_after_an_ejection(mesh, apply, caller_has_the_rule):
     """Check that a failing instance is ejected at no request's cost, and return what `mesh explain` prints then."""
     told = apply(RESILIENCE)
     assert "h2UpgradePolicy" not in told  # it is in force
     assert "retries: this field is a Mesh extension" in told
     broken, well = mesh.apps["inventory-v1"], mesh.apps["inventory-v2"]
-    mesh.wait(lambda: is_http(mesh, "inventory"))
+    mesh.wait(caller_has_the_rule)
     broken.status = 503
     try:
         assert {mesh.ask(of="inventory").status for _ in range(100)} == {200}
@@ -87,7 +87,7 @@ def explained_after_an_ejection(mesh, apply):
 
 
 def test_a_failing_instance_is_ejected_and_its_requests_are_repeated(mesh, apply):
-    explained = explained_after_an_ejection(mesh, apply)
+    explained = explained_after_an_ejection(mesh, apply, lambda: is_http(mesh, "inventory"))
     assert re.search(r"inventory-v1-sidecar-proxy \S+ ejected by sidecars on dev", explained)
 
 

@@ -20,6 +20,7 @@ def world(tmp_path_factory, proxies):
     """Every test leaves it complete and healthy."""
     settings = {"connect": {"test_ca_leaf_root_change_spread": "2s"}, **proxies.agent_settings()}
     with meshed(tmp_path_factory.mktemp("traffic"), proxies=proxies, settings=settings) as made:
+        wait_until(lambda: _tries(new_stream_works, made))
         yield made
 
 

@@ -77,6 +77,12 @@ class Envoy:
         assert lines, self.log.read_text()
         return [line for line in lines if not line.endswith(": 0")]
 
+    def has_settings(self, *settings: str) -> bool:
+        """Return whether its configuration contains these pieces of JSON, and nothing is still warming."""
+        dump = self.admin("/config_dump")
+        is_warming = "dynamic_warming_clusters" in dump or '"warming_state"' in dump
+        return not is_warming and all(one in dump for one in settings)
+
     def is_draining(self) -> bool:
         lines = self.admin("/stats?filter=listener_manager.total_.*_draining").splitlines()
         return any(not line.endswith(": 0") for line in lines)

@@ -28,18 +28,12 @@ def retried_resets(world):  # noqa: F811
     caller = world.proxies.envoys.running.get((world.web, "web"))
     if caller is None:
         return
-
-    def has_policy():
-        dump = caller.admin("/config_dump")
-        settings = f'"num_retries": {RETRIES}', f'"max_retries": {CONCURRENT_RETRIES}'
-        return all(one in dump for one in settings) and "dynamic_warming_clusters" not in dump
-
     policy = {
         "retries": {"attempts": RETRIES, "retryOn": "reset"},
         "connectionPool": {"http": {"maxRetries": CONCURRENT_RETRIES}},
     }
     world.web.put("/v1/resources", manifest("DestinationRule", {"host": "api", "trafficPolicy": policy}))
-    wait_until(has_policy)
+    wait_until(lambda: caller.has_settings(f'"num_retries": {RETRIES}', f'"max_retries": {CONCURRENT_RETRIES}'))
 
 
 globals().update({name: getattr(original, name) for name in OUTAGES})

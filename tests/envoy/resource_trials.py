@@ -3,6 +3,8 @@
 The tests of access logs read the agent's log. Envoy writes its own, which policy_trials.py reads.
 """
 
+import json
+
 import pytest
 
 from tests.e2e.echo_services import world
@@ -35,4 +37,11 @@ def mesh(tmp_path_factory, proxies):
 
 
 def test_a_failing_instance_is_ejected_and_only_workers_report_it(mesh, apply, proxies):  # noqa: F811
-    assert ("ejected by sidecars" in explained_after_an_ejection(mesh, apply)) == (proxies.side == "callee")
+    def caller_has_the_rule():
+        if envoy := proxies.envoys.running.get((mesh.agent, "web")):
+            return envoy.has_settings('"per_try_timeout": "2s"', '"max_pending_requests": 100,')
+        (worker,) = json.loads(mesh.agent.get("/v1/agent/proxy/config?service=web"))["Workers"]
+        return any(target["PendingMax"] == 100 for target in worker["Targets"])
+
+    explained = explained_after_an_ejection(mesh, apply, caller_has_the_rule)
+    assert ("ejected by sidecars" in explained) == (proxies.side == "callee")

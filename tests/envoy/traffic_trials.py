@@ -3,10 +3,11 @@
 import pytest
 
 from tests.e2e import test_traffic as original
-from tests.e2e.test_traffic import load, stream  # noqa: F401
+from tests.e2e.test_traffic import _tries, load, new_stream_works, stream  # noqa: F401
 from tests.envoy.harness import SETTINGS, SIDES, all_tests, on_sides
 from tests.envoy.outage_trials import OUTAGES
 from tests.support.meshed_cluster import meshed
+from tests.support.processes import wait_until
 
 pytestmark = on_sides(SIDES)
 
@@ -21,6 +22,7 @@ ONLY_FOR_WORKERS = {
 def world(tmp_path_factory, proxies):
     folder = tmp_path_factory.mktemp("traffic")
     with meshed(folder, "-proxy-workers=1", servers=1, proxies=proxies, settings=SETTINGS) as made:
+        wait_until(lambda: _tries(new_stream_works, made))
         yield made
 
 
