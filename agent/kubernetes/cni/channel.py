@@ -1,6 +1,7 @@
 """A stream of JSON messages, one on each line."""
 
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from typing import TypeVar
 
 import msgspec
@@ -22,18 +23,15 @@ class Channel:
         self._sending = trio.Lock()
 
     async def send(self, message: msgspec.Struct) -> None:
-        """Send a message. If it is not sent completely, close the connection, which ends `receive` on both sides."""
+        """Send a message. If it is not sent completely, close the connection, which ends `receive` on both sides.
+
+        A cancellation does not interrupt a message, because the tasks of other pods share the connection.
+        """
         async with self._sending:
-            is_sent = False
-            try:
-                with trio.move_on_after(SEND_S):
-                    await self._stream.send_all(msgspec.json.encode(message) + b"\n")
-                    is_sent = True
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
-                pass
-            finally:
-                if not is_sent:
-                    self._stream.socket.close()
+            with trio.move_on_after(SEND_S, shield=True), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await self._stream.send_all(msgspec.json.encode(message) + b"\n")
+                return
+            self._stream.socket.close()
 
     async def receive(self, decoder: msgspec.json.Decoder[_Message]) -> AsyncGenerator[_Message, None]:
         """Yield messages until the connection ends. Raise ProtocolError for one that is invalid or too long."""
