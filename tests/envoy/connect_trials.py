@@ -98,6 +98,12 @@ def test_the_agent_reports_its_xds_server(mesh):
             "-sidecar-for=web -admin-bind={address}:19009 -grpc-ca-file={folder}/ca.pem -tls-server-name=other",
             "cannot verify",
         ),
+        ("-sidecar-for=web -admin-bind={address}:19009 -grpc-addr={address}:8502 -- --concurency 1", "after --"),
+        (
+            "-sidecar-for=web -admin-bind={address}:19009 -grpc-addr={address}:8502 "
+            "-prometheus-cert-file=/nowhere -prometheus-key-file=/nowhere",
+            "check the -prometheus-*-file flags",
+        ),
         ("-sidecar-for=web -node-name=other", "-node-name is not supported"),
         ("-sidecar-for=web -bootstrap -- -l debug", "would be passed to Envoy"),
     ],
@@ -114,6 +120,11 @@ def test_a_bootstrap_that_envoy_rejects_leaves_the_proxy_with_the_workers(mesh):
     flags = "-sidecar-for=traced", f"-admin-bind={mesh.agent.address}:19009", f"-grpc-addr={mesh.agent.address}:8502"
     assert "check envoy_tracing_json" in mesh.command("connect", "envoy", *flags, status=1)
     wait_until(lambda: status(mesh, "traced-sidecar-proxy") == ("worker", True), why=mesh.agent.log.read_text)
+
+
+def test_prometheus_flags_without_their_listener_cause_a_warning(mesh):
+    flags = "-proxy-id=any", "-no-central-config", "-grpc-addr=:8502", "-bootstrap", "-prometheus-scrape-path=/p"
+    assert "no effect without envoy_prometheus_bind_addr" in mesh.command("connect", "envoy", *flags)
 
 
 def test_envoy_takes_a_sidecar_over_and_keeps_it_until_it_is_given_back(mesh, folder):

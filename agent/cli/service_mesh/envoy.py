@@ -130,6 +130,8 @@ def envoy(*, envoy_arguments: tuple[str, ...], only_prints: bool, release: bool,
         proxy = read_proxy(api, proxy_id, kind)
     arguments, config = _arguments(api, flags, proxy, may_ask=not is_offline), _config(api, flags, proxy)
     text = _bootstrap(api, arguments, config)
+    if arguments.prometheus != PrometheusOptions() and not config.get("envoy_prometheus_bind_addr"):
+        click.echo("Warning: the -prometheus-* flags have no effect without envoy_prometheus_bind_addr", err=True)
     if program and not _has(envoy_arguments, "--restart-epoch"):
         require_free(arguments.admin)
     if program and not is_offline:
@@ -260,11 +262,13 @@ def _require_working(
 ) -> None:
     if problem := connection_problem(arguments.agent):
         api.fail(problem)
-    keys = [key for key in JSON_KEYS if config.get(key)]
-    if not keys or _has(options, "--mode"):
+    suspects = [key for key in JSON_KEYS if config.get(key)]
+    suspects += ["the -prometheus-*-file flags"] if arguments.prometheus.cert_file else []
+    suspects += ["the options after --"] if options else []
+    if not suspects or _has(options, "--mode"):
         return
     if problem := bootstrap_problem(program, _bootstrap(api, replace(arguments, token=""), config), options):
-        api.fail(f"Envoy rejects the bootstrap of {arguments.proxy_id}; check {', '.join(keys)}: {problem}")
+        api.fail(f"Envoy rejects the bootstrap of {arguments.proxy_id}; check {', '.join(suspects)}: {problem}")
 
 
 def _has(arguments: Sequence[str], *options: str) -> bool:
