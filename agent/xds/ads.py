@@ -19,7 +19,7 @@ from mesh.envoy.resources import LISTENER, SECRET
 from mesh.errors import LimitExceeded, MeshError, NotFound
 from mesh.model.catalog import Service
 from mesh.names import fold
-from mesh.xds.messages import Request, Response
+from mesh.xds.messages import Request, Response, Snapshot
 from mesh.xds.stream import ACK_S
 
 _LOG = logging.getLogger("mesh.xds")
@@ -83,7 +83,9 @@ class DiscoveryService:
 
     async def _serve(self, call: Call, registration: Service, proxy: ServedProxy, client: Client) -> None:
         proxy_id, stream = registration.service_id, client.stream
-        has_resources, secrets = False, None
+        # Another stream of this proxy ID may render keys that this one may not get, so it keeps its own snapshot.
+        snapshot: Snapshot = {}
+        upstreams: list[str] = []
         while True:
             client.wake = trio.Event()
             await WAKE_UPS.enter()  # a new CA root wakes every stream
@@ -92,21 +94,23 @@ class DiscoveryService:
             if source is not None:
                 if fold(source.sidecar.service) != owner_of(registration):
                     raise GrpcError(Status.UNAVAILABLE, f"the proxy {proxy_id!r} now belongs to another service")
-                snapshot = await proxy.snapshot(source)
-                if snapshot[SECRET] is not secrets:
+                former, snapshot = snapshot, await proxy.snapshot(source)
+                upstreams = proxy.upstream_listeners
+                if snapshot[SECRET] is not former.get(SECRET):
                     await self._access.require_keys(call, registration, source.sidecar, proxy.key_pairs)
-                    secrets = snapshot[SECRET]
                 stream.receive_snapshot(snapshot)
-                has_resources = True
             elif not self._external.owners.is_external(proxy_id):
                 break
+            elif (current := self._state.service(proxy_id)) is not None and current.service_id != proxy_id:
+                raise GrpcError(Status.UNAVAILABLE, f"the proxy {proxy_id!r} is now {current.service_id!r}")
             await _send(call, client)
             proxy.report()
             with trio.move_on_at(stream.next_deadline()):
                 await client.wake.wait()
-        if has_resources:
+        if snapshot:
             # Nomad deregisters a service before its `shutdown_delay`, in which requests in flight still need upstreams.
-            stream.receive_snapshot(proxy.last_snapshot(keeps_upstreams=self._state.service(proxy_id) is None))
+            kept = upstreams if self._state.service(proxy_id) is None else ()
+            stream.receive_snapshot({**snapshot, LISTENER: {name: snapshot[LISTENER][name] for name in kept}})
             await _flush(call, client)
         raise self._not_external(proxy_id)
 

@@ -68,7 +68,7 @@ class Encoder:
 
     @property
     def problems(self) -> list[str]:
-        """A description of each resource that is not valid protobuf, which only an override can cause."""
+        """A description of each resource that is not valid protobuf."""
         return [
             f"the {NOUNS[type_url]} {name!r} is invalid and is not sent to Envoy: {printable(reason)}"
             for type_url, encoded in self._types.items()

@@ -10,12 +10,13 @@ from msgspec.structs import replace
 
 from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy, ExternalStatus
 from agent.xds.encoding import NOUNS, Encoder, printable
+from agent.xds.protos import from_dict
 from agent.xds.records import ProxyRecords
 from agent.xds.threads import in_thread
 from mesh.envoy.endpoint_changes import with_new_endpoints
-from mesh.envoy.options import options_for
+from mesh.envoy.options import mtls_age_max_s, options_for
 from mesh.envoy.render import render
-from mesh.envoy.resources import LISTENER, Resources
+from mesh.envoy.resources import Resources
 from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
 from mesh.xds.messages import Snapshot
 from mesh.xds.stream import DeltaStream
@@ -63,6 +64,13 @@ class ServedProxy:
         pairs = (one["tls_certificate"] for one in secrets if "tls_certificate" in one)
         return {one["private_key"]["inline_string"]: one["certificate_chain"]["inline_string"] for one in pairs}
 
+    @property
+    def upstream_listeners(self) -> list[str]:
+        """The names of a sidecar's outbound listeners in the latest snapshot."""
+        if self._resources is None or self._source is None or self._source.sidecar.gateway:
+            return []
+        return [name for name, one in self._resources.listeners.items() if one.get("traffic_direction") == "OUTBOUND"]
+
     async def snapshot(self, source: ExternalProxy) -> Snapshot:
         """Return the resources for a configuration."""
         async with self._rendering:
@@ -70,23 +78,14 @@ class ServedProxy:
                 sidecar, former = source.sidecar, self._resources
                 record = self._records.update(sidecar)
                 options = options_for(source.proxy, source.settings, source.service_defaults)
-                options = replace(options, log_key=record.log_key, revocations=record.revocations)
+                age_s = mtls_age_max_s(sidecar.certificate_chain_pem)
+                options = replace(options, log_key=record.log_key, revocations=record.revocations, mtls_age_max_s=age_s)
                 resources = None if former is None else with_new_endpoints(former, sidecar, options)
                 if resources is None:
-                    resources = await in_thread(partial(render, sidecar, options, former))
+                    resources = await in_thread(partial(render, sidecar, options, former, from_dict))
                 self._snapshot = await self._encoder.encode(resources)
                 self._source, self._resources = source, resources
             return self._snapshot
-
-    def last_snapshot(self, *, keeps_upstreams: bool) -> Snapshot:
-        """Return the current resources without listeners, or with only those of a sidecar's upstreams."""
-        listeners = {}
-        if keeps_upstreams and self._resources and self._source and not self._source.sidecar.gateway:
-            outbound = (
-                name for name, one in self._resources.listeners.items() if one.get("traffic_direction") == "OUTBOUND"
-            )
-            listeners = {name: self._snapshot[LISTENER][name] for name in outbound}
-        return {**self._snapshot, LISTENER: listeners}
 
     def report(self) -> None:
         """Publish the proxy's status, and log what is new in it."""
@@ -94,7 +93,7 @@ class ServedProxy:
             self._external.set_status(self._id, ExternalStatus())
             return
         problems = self._problems()
-        approximations = tuple(map(str, self._resources.approximations)) if self._resources else ()
+        approximations = tuple(printable(str(one)) for one in self._resources.approximations) if self._resources else ()
         for text in (*problems, *approximations):
             if text not in self._logged:
                 _LOG.warning("proxy %s: %s", self._id, text)

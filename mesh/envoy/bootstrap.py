@@ -31,6 +31,11 @@ JSON_KEYS: Final = (  # only Envoy can validate their values
     "envoy_stats_config_json",
     "envoy_tracing_json",
 )
+BOOTSTRAP_KEYS: Final = (
+    *JSON_KEYS,
+    *(f"envoy_{name}_bind_addr" for name in ("prometheus", "stats", "ready")),
+    *(f"envoy_{name}" for name in ("statsd_url", "dogstatsd_url", "stats_tags", "stats_flush_interval")),
+)
 
 
 class AgentAddress(msgspec.Struct, frozen=True):

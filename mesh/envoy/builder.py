@@ -1,14 +1,25 @@
 """The collection of one proxy's resources while they are rendered."""
 
+from collections.abc import Callable
+
 from mesh.envoy.options import Options
 from mesh.envoy.resources import Approximation, Json, Resources
 from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
+
+Validator = Callable[[str, Json], object]  # raises InvalidRequest unless the value is a message of the named type
 
 
 class Builder:
     """The inputs of one render, and the resources that it has produced so far, by name."""
 
-    def __init__(self, sidecar: SidecarConfig, options: Options, former: Resources | None = None) -> None:
+    def __init__(
+        self,
+        sidecar: SidecarConfig,
+        options: Options,
+        former: Resources | None = None,
+        validate: Validator | None = None,
+    ) -> None:
+        self.validate = validate
         self.sidecar = sidecar
         self.options = options
         self.former = former or Resources()
@@ -21,6 +32,7 @@ class Builder:
         self.endpoint_inputs: dict[str, object] = {}
         self.cluster_inputs: dict[str, object] = {}
         self.targets: dict[str, TargetConfig] = {}
+        self.overrides: dict[tuple[str, int], Json | None] = {}
         self._approximations: set[Approximation] = set()
 
     def approximate(self, feature: str, instead: str) -> None:
@@ -40,6 +52,7 @@ class Builder:
             tuple(sorted(self._approximations)),
             self.endpoint_inputs,
             self.targets,
+            self.overrides,
             (self.sidecar, self.options),
         )
 

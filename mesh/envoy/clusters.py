@@ -16,7 +16,7 @@ from mesh.model.destinations import split_label
 from mesh.proxy.balancing import select
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.liveness import keepalive_of
-from mesh.proxy.pool import IDLE_TIMEOUT_S, LOCAL_IDLE_TIMEOUT_S
+from mesh.proxy.pool import AGE_MAX_S, IDLE_TIMEOUT_S, LOCAL_IDLE_TIMEOUT_S
 from mesh.proxy.port_selection import alpn_protocols
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION, EndpointConfig, TargetConfig
 from mesh.proxyconfig.exposed import is_exposed
@@ -133,7 +133,7 @@ def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerCo
         **_transport(builder, name, target, is_http=use.is_http),
     }
     if use.is_http:
-        options = typed(_HTTP_OPTIONS, _http_options(target, config, use))
+        options = typed(_HTTP_OPTIONS, _http_options(builder, target, config, use))
         cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{_HTTP_OPTIONS}": options}
     builder.clusters[name], builder.targets[name] = cluster, target
     return name
@@ -230,12 +230,13 @@ def _negotiates(target: TargetConfig) -> bool:
     return target.http2 == "upgrade" and has_tls and not target.port_name
 
 
-def _http_options(target: TargetConfig, config: ListenerConfig, use: _Use) -> Json:
+def _http_options(builder: Builder, target: TargetConfig, config: ListenerConfig, use: _Use) -> Json:
     pool = target.pool
     idle_s = pool.idle_timeout_s or (LOCAL_IDLE_TIMEOUT_S if config.router.to_application else IDLE_TIMEOUT_S)
+    age_s = pool.age_max_s or AGE_MAX_S
     common = present(
         idle_timeout=duration(idle_s),
-        max_connection_duration=pool.age_max_s and duration(pool.age_max_s),
+        max_connection_duration=duration(age_s if target.plain else min(age_s, builder.options.mtls_age_max_s)),
         max_requests_per_connection=pool.requests_max,
         max_headers_count=HEADERS_MAX,
         max_response_headers_kb=math.ceil(use.response_head_bytes_max / 1024),

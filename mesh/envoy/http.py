@@ -22,6 +22,7 @@ from mesh.envoy.routes import add_routes
 from mesh.envoy.telemetry import logging_fields
 from mesh.envoy.tracing import tracing_fields
 from mesh.proxy.app_unreachable import UNREACHED
+from mesh.proxy.pool import AGE_MAX_S
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.proxyconfig.listener import ListenerConfig
 
@@ -57,7 +58,7 @@ def connection_manager(
     http, idle_s = config.http, config.router.idle_timeout_s
     if http.path_policy.backslashes == "reject":
         builder.approximate("rejecting backslashes in paths", "Envoy converts them to slashes")
-    fields = {
+    fields: Json = {
         "stat_prefix": stat_prefix(config),
         "rds": {"route_config_name": name, "config_source": ADS},
         "http_filters": [*filters, *_routing_filters(builder, config)],
@@ -82,6 +83,9 @@ def connection_manager(
         **(_IGNORES_FORWARDED_FOR if http.edge is None else {}),
         **(_TRUSTS_APPLICATION if http.honors_envoy_headers else {}),
     }
+    if config.tls is not None and http.edge is None:  # Envoy checks a certificate's dates only in the handshake
+        fields["common_http_protocol_options"]["max_connection_duration"] = duration(AGE_MAX_S)
+        fields["http1_safe_max_connection_duration"] = True  # `Connection: close`, so that no request is lost
     if config.router.to_application:  # see `mesh.proxy.app_unreachable`
         mark = added_header(UNREACHED.decode(), builder.sidecar.spiffe_id)
         mapper = {"filter": {"response_flag_filter": {"flags": ["UF"]}}, "headers_to_add": [mark]}

@@ -1,10 +1,13 @@
 """The inputs of the renderer that a `SidecarConfig` lacks."""
 
+import math
 from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
+from mesh.ca.key_pairs import validity_s
+from mesh.ca.leaf import RENEW_UNTIL
 from mesh.effective.upstream import upstream_values
 from mesh.model.catalog import Proxy
 from mesh.model.config_entry import ConfigEntry
@@ -38,6 +41,7 @@ class Options(msgspec.Struct, frozen=True):
     outbound_balance: dict[int, object] = {}  # by the upstream's local port; at 0, that of the transparent listener
     upstream_settings: tuple[tuple[str, int, str], ...] = ()  # an upstream, its local port, and a key that it sets
     central_overrides: tuple[str, ...] = ()  # the fields of service-defaults that have an override
+    mtls_age_max_s: float = math.inf  # see `mtls_age_max_s`
 
 
 def options_for(proxy: Proxy, shared: WorkerConfig, service_defaults: ConfigEntry | None = None) -> Options:
@@ -76,6 +80,18 @@ def options_for(proxy: Proxy, shared: WorkerConfig, service_defaults: ConfigEntr
             field for field in CENTRAL_OVERRIDES if any(one.text(field) for one in (defaults, *overrides))
         ),
     )
+
+
+def mtls_age_max_s(chain_pem: str) -> float:
+    """Return the age after which Envoy must not reuse a connection that it opened with this leaf certificate.
+
+    A connection keeps its certificate after a renewal, and the built-in proxy denies its requests once that expires.
+    The result is half of the time that a renewal leaves, in whole minutes so that the next leaf changes no cluster.
+    """
+    if not chain_pem:
+        return math.inf
+    start_s, end_s = validity_s(chain_pem)
+    return 60.0 * max(1, round((end_s - start_s) * (1 - RENEW_UNTIL) / 2 / 60))
 
 
 def _envoy_keys(config: Mapping[str, object]) -> dict[str, object]:

@@ -43,8 +43,8 @@ def add_upstream(builder: Builder, listener: OutboundListener) -> None:
     if inbound is not None and inbound.bind_port == port:  # Envoy opens both, with SO_REUSEPORT
         feature = f"the listener {name} has the public listener's port"
         builder.approximate(feature, "it may get the connections of other sidecars; change local_bind_port")
-    if overrides := builder.options.upstream_configs.get(port):
-        override_upstream(builder, overrides, name, config)
+    if port in builder.options.upstream_configs:
+        override_upstream(builder, port, name, config)
 
 
 def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerConfig:

@@ -3,7 +3,6 @@
 An override that cannot be used is reported, and the generated resource stays.
 """
 
-from collections.abc import Mapping
 from typing import Final
 
 from mesh.envoy.authorization.server_first import DELAYED_CONNECTION
@@ -20,32 +19,28 @@ from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.proxyconfig.listener import ListenerConfig
 
 _ROUTING_FILTERS: Final = (ROUTE_LIMIT_FILTER, CORS_FILTER, FAULT_FILTER, "envoy.filters.http.router")
+_EARLY_MUTATIONS: Final = "early_header_mutation_extensions"
+_COMMON: Final = "common_http_protocol_options"
+_SAFE_CLOSE: Final = "http1_safe_max_connection_duration"
 
 
-def _named(builder: Builder, config: Mapping[str, object], key: str) -> Json | None:
-    message = parse_override(builder, config, key)
-    if message is not None and not (isinstance(message.get("name"), str) and message["name"]):
-        builder.approximate(f"{key} has no name", NOT_APPLIED)
-        return None
-    return message
-
-
-def override_upstream(builder: Builder, keys: Mapping[str, object], listener: str, config: ListenerConfig) -> None:
+def override_upstream(builder: Builder, port: int, listener: str, config: ListenerConfig) -> None:
     """Apply an upstream's `envoy_listener_json`, and its `envoy_cluster_json` to the cluster of its default target."""
+    keys = builder.options.upstream_configs[port]
     if config.authorization is not None and not keys.keys().isdisjoint(UPSTREAM_OVERRIDES):
         builder.approximate(f"overrides for the external host {config.authorization.service}", "they are not applied")
         return
-    if (given := _named(builder, keys, "envoy_listener_json")) is not None:
+    if (given := parse_override(builder, "envoy_listener_json", port)) is not None:
         _replace_listener(builder, listener, given)
-    _override_cluster(builder, keys, "envoy_cluster_json", add_cluster(builder, config.router.target, config))
+    _override_cluster(builder, add_cluster(builder, config.router.target, config), "envoy_cluster_json", port)
 
 
 def override_inbound(builder: Builder) -> None:
     """Apply `envoy_local_cluster_json` and `envoy_public_listener_json`."""
-    config, key = builder.options.config, "envoy_public_listener_json"
-    _override_cluster(builder, config, "envoy_local_cluster_json", LOCAL_APPLICATION)
+    key = "envoy_public_listener_json"
+    _override_cluster(builder, LOCAL_APPLICATION, "envoy_local_cluster_json")
     name = next((one for one in builder.listeners if one.startswith(f"{PUBLIC_LISTENER}:")), None)
-    if name is None or (given := _named(builder, config, key)) is None:
+    if name is None or (given := parse_override(builder, key)) is None:
         return
     generated = builder.listeners[name]["filter_chains"]
     if len(generated) != 1:
@@ -128,19 +123,23 @@ def _secured_manager(network_filter: Json, generated: Json) -> Json:
         {**one, "filters": [*ours, *one["filters"]]} if one.get("filters") else one
         for one in map(fields_of, manager.get("upgrade_configs") or ())
     ]
+    # These remove forged client certificate headers, and end the use of an expired certificate.
+    early = [*generated[_EARLY_MUTATIONS], *(manager.get(_EARLY_MUTATIONS) or ())]
+    common = {"max_connection_duration": generated[_COMMON]["max_connection_duration"]}
+    guards = {_EARLY_MUTATIONS: early, _COMMON: common | fields_of(manager.get(_COMMON) or {}), _SAFE_CLOSE: True}
     return _with_settings(
-        network_filter, {**paths, "http_filters": [*ours, *theirs], **present(upgrade_configs=upgrades)}
+        network_filter, {**paths, **guards, "http_filters": [*ours, *theirs], **present(upgrade_configs=upgrades)}
     )
 
 
-def _override_cluster(builder: Builder, config: Mapping[str, object], key: str, name: str) -> None:
+def _override_cluster(builder: Builder, name: str, key: str, port: int = 0) -> None:
     """Replace a generated cluster. Its name and its TLS stay, because routes refer to it and peers are verified."""
     generated = builder.clusters.get(name)
-    if generated is None or (given := parse_override(builder, config, key)) is None:
+    if generated is None or (given := parse_override(builder, key, port)) is None:
         return
     tls: Json = {field: value for field, value in generated.items() if field.startswith("transport_socket")}
     if tls:
-        given.pop("transport_socket_matches", None)
+        given = {field: value for field, value in given.items() if field != "transport_socket_matches"}
     for one in builder.clusters.keys() & {name, GRPC_PREFIX + name}:
         builder.clusters[one] = {**given, **tls, "name": one}
     own = given.get("name")

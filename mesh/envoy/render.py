@@ -1,6 +1,6 @@
-"""Rendering of one proxy's xDS resources. The same configuration always gives the same resources."""
+"""Rendering of one proxy's xDS resources. The same valid configuration always gives the same resources."""
 
-from mesh.envoy.builder import Builder
+from mesh.envoy.builder import Builder, Validator
 from mesh.envoy.endpoint_changes import with_new_endpoints
 from mesh.envoy.gateway import add_gateway
 from mesh.envoy.inbound import add_inbound
@@ -13,11 +13,16 @@ from mesh.envoy.unapplied import report_unapplied
 from mesh.proxy.sidecar_config import SidecarConfig
 
 
-def render(sidecar: SidecarConfig, options: Options, former: Resources | None = None) -> Resources:
-    """Return a proxy's resources. Those that `former` has too are the same objects."""
+def render(
+    sidecar: SidecarConfig, options: Options, former: Resources | None = None, validate: Validator | None = None
+) -> Resources:
+    """Return a proxy's resources. Those that `former` has too are the same objects.
+
+    `validate` checks overrides against Envoy's API. In place of an invalid override, that of `former` applies.
+    """
     if former is not None and (patched := with_new_endpoints(former, sidecar, options)) is not None:
         return patched
-    builder = Builder(sidecar, options, former)
+    builder = Builder(sidecar, options, former, validate)
     if sidecar.inbound is not None:
         add_inbound(builder, sidecar.inbound)
         override_inbound(builder)

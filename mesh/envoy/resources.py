@@ -44,6 +44,7 @@ class Resources(msgspec.Struct, frozen=True):
     approximations: tuple[Approximation, ...] = ()
     endpoint_inputs: dict[str, object] = {}  # the values that `endpoints` were rendered from, for the next render
     targets: dict[str, TargetConfig] = {}  # by the name of their cluster, which Envoy's access logs report
+    overrides: dict[tuple[str, int], Json | None] = {}  # those in effect, by key and the upstream's local port or 0
     source: tuple[SidecarConfig, Options] | None = None  # the arguments of `render`
 
     @property

@@ -20,7 +20,7 @@ def tracing_fields(builder: Builder, config: ListenerConfig) -> Json:
     options, own = builder.options, config.stats.trace_sampling
     if own is not None and own < 0:
         return {}
-    if (given := parse_override(builder, options.config, "envoy_listener_tracing_json")) is not None:
+    if (given := parse_override(builder, "envoy_listener_tracing_json")) is not None:
         return {"tracing": given}
     if options.config.get("envoy_tracing_json"):  # as in Consul, the bootstrap's tracer only continues traces
         return {"tracing": {"random_sampling": {"value": 0}}}

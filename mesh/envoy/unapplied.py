@@ -2,11 +2,19 @@
 
 from typing import Final
 
+from mesh.envoy.bootstrap import BOOTSTRAP_KEYS
 from mesh.envoy.builder import Builder
 from mesh.envoy.options import BALANCE_OUTBOUND, INBOUND_OVERRIDES, UPSTREAM_OVERRIDES
-from mesh.envoy.override_json import NOT_APPLIED
+from mesh.envoy.override_json import MESSAGE_TYPES, NOT_APPLIED
 
 _USE_UPSTREAM: Final = "set it in the Config of an upstream that has a local_bind_port"
+_BIND_KEYS: Final = ("no_default_bind", "bind_addresses", "bind_tagged_addresses")
+_KNOWN_KEYS: Final = {
+    *BOOTSTRAP_KEYS,
+    *MESSAGE_TYPES,
+    *(f"envoy_{kind}_{key}" for kind in ("gateway", "mesh_gateway") for key in _BIND_KEYS),
+    "envoy_system_ca_file",
+}
 
 
 def report_unapplied(builder: Builder) -> None:
@@ -19,6 +27,12 @@ def report_unapplied(builder: Builder) -> None:
             builder.approximate(f"{key} in the proxy's own Config", f"{NOT_APPLIED}; {_USE_UPSTREAM}")
         elif sidecar.inbound is None:
             builder.approximate(f"{key} without a public listener", NOT_APPLIED)
+    for key in options.config.keys() - _KNOWN_KEYS:
+        if key.startswith("envoy_"):
+            builder.approximate(f"the unknown key {key!r} in the proxy's Config", "it has no effect")
+    for keys in options.upstream_configs.values():
+        for key in keys.keys() - UPSTREAM_OVERRIDES:
+            builder.approximate(f"the unknown key {key!r} in an upstream's Config", "it has no effect")
     for setting in options.central_overrides:
         builder.approximate(f"{setting} in service-defaults", f"{NOT_APPLIED}; {_USE_UPSTREAM}")
     served = {one.bind_port for one in sidecar.outbound if one.role == "upstream"}

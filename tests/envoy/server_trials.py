@@ -286,11 +286,10 @@ def test_nacks_and_invalid_overrides_are_reported_until_they_are_corrected(agent
         for command in ("proxy-config envoy", "check"):
             assert "Envoy rejected the cluster 'local_app'" in " ".join(reported(command).split())
         register(agent, "odd", 21014, envoy_local_cluster_json='{"name": "local_app", "timeout": "1s"}')
-        wait_until(lambda: "'local_app' is invalid and is not sent to Envoy" in agent.log.read_text())
-        register(agent, "odd", 21014, envoy_local_cluster_json="{")
         wait_until(lambda: b'"Approximations":["envoy_local_cluster_json' in agent.get("/v1/agent/proxy/config"))
+        assert "approximated in Envoy: envoy_local_cluster_json does not match" in reported("proxy-config envoy")
+        register(agent, "odd", 21014)
         wait_for(agent, "odd", "synced")
-        assert "approximated in Envoy: envoy_local_cluster_json" in reported("proxy-config envoy")
 
 
 class Application(BaseHTTPRequestHandler):

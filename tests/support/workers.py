@@ -32,7 +32,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 class Authority:
     """A CA of its own, with leaves for services."""
 
-    def __init__(self, cluster_id="11111111-2222-3333-4444-555555555555"):
+    def __init__(self, cluster_id="11111111-2222-3333-4444-555555555555", lifetime_s=3600):
         self.trust_domain = authority.trust_domain(cluster_id)
         now = time.time()
         self.root = authority.create_root(
@@ -40,7 +40,7 @@ class Authority:
             cluster_id=cluster_id,
             serial_number=_RNG.getrandbits(62) | 1,
             not_before_s=now - 60,
-            not_after_s=now + 3600,
+            not_after_s=now + lifetime_s,
         )
         self._signing_key = authority.load_signing_key(self.root)
 

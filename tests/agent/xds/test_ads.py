@@ -2,14 +2,17 @@
 
 import random
 import sys
+from functools import partial
 from urllib.parse import unquote
 
 import h2.config
 import h2.connection
 import h2.events
+import h2.settings
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
 from agent.acl.resolver import ServerResolver
 from agent.credentials.resolver import Surroundings
@@ -27,7 +30,7 @@ from agent.xds.encoding import DeltaRequest, DeltaResponse
 from agent.xds.server import XdsServer
 from mesh.acl.usage import Usage
 from mesh.envoy.resources import CLUSTER, LISTENER, SECRET
-from mesh.model.acl import AclMode, AclToken, Grants, ServiceIdentity
+from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule, ServiceIdentity
 from mesh.model.catalog import Proxy
 from mesh.model.command import AclModeSet, AclSet
 from mesh.proxy.sidecar_config import InboundListener, OriginatedTls, OutboundListener, TargetConfig, WorkerConfig
@@ -37,9 +40,53 @@ from tests.support.secrets import CHAIN, KEY_PEM
 from tests.support.workers import Authority
 
 CA = Authority()
-PROXY_ID, TOKEN = "pay-sidecar-proxy", "of-pay"
+PROXY_ID, TOKEN, WIDE_TOKEN = "pay-sidecar-proxy", "of-pay", "of-all"
 DELTA = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
 INBOUND = InboundListener("127.0.0.1", 21000, "127.0.0.1", 8080, "tcp", ())
+
+
+async def settle():
+    await trio.testing.wait_all_tasks_blocked()
+    while trio.testing.active_thread_count():
+        await trio.testing.wait_all_threads_completed()
+        await trio.testing.wait_all_tasks_blocked()
+
+
+class Stream:
+    """The client's side of a stream."""
+
+    def __init__(self, transport, token):
+        self.transport = transport
+        self._client = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
+        self._client.initiate_connection()
+        pseudo = {":method": "POST", ":scheme": "http", ":authority": "agent", ":path": DELTA}
+        self._client.send_headers(1, [*pseudo.items(), ("content-type", "application/grpc"), ("x-consul-token", token)])
+
+    async def send(self, *requests):
+        for request in requests:
+            data = DeltaRequest(node={"id": PROXY_ID}, **request).SerializeToString()
+            self._client.send_data(1, b"\0" + len(data).to_bytes(4) + data)
+        await self.transport.send_all(self._client.data_to_send())
+
+    async def stall(self, request):
+        """Close the flow-control window, so that the server blocks in its response. Return a function that opens it."""
+
+        async def set_window(size):
+            self._client.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size})
+            await self.send()
+
+        await set_window(0)
+        await self.send(request)
+        await settle()
+        return partial(set_window, 65535)
+
+    async def receive(self):
+        """Return the responses that the server has sent, and the error that ended the stream or ""."""
+        await settle()
+        events = self._client.receive_data(bytes(await self.transport.receive_some()))
+        messages = (one.data[5:] for one in events if isinstance(one, h2.events.DataReceived))
+        trailers = (dict(one.headers) for one in events if isinstance(one, h2.events.TrailersReceived))
+        return list(map(DeltaResponse.FromString, messages)), unquote(next(trailers, {}).get("grpc-message", ""))
 
 
 class Agent:
@@ -47,7 +94,9 @@ class Agent:
 
     def __init__(self, nursery, folder):
         token = AclToken(accessor="pay", secret=TOKEN, grants=Grants(service_identities=(ServiceIdentity("pay"),)))
-        store = store_with(AclModeSet(AclMode("deny", "deny")), AclSet(token))
+        policy = AclPolicy("all", "all", rules=(Rule("service", "", is_prefix=True, level="write"),))
+        wide = AclToken(accessor="all", secret=WIDE_TOKEN, grants=Grants(policies=("all",)))
+        store = store_with(AclModeSet(AclMode("deny", "deny")), AclSet(token), AclSet(policy), AclSet(wide))
         judge = Judge(ServerResolver(store, "dc1", ClusterTime(float), None), Usage())
         self.state = LocalState("node-1", Runtime(seed=1), data_dir=None)
         self.external = ExternalProxies(ProxyOwners(self.state, None))
@@ -58,35 +107,26 @@ class Agent:
         self._nursery = nursery
         nursery.start_soon(self.credentials.run)
 
-    async def register(self, owner="external"):
+    async def register(self, owner="external", name="pay"):
         connect = {"SidecarService": {"Proxy": {"Config": {"owner": owner}}}}
-        await self.state.add_service(service_definition({"Name": "pay", "Connect": connect}), token=TOKEN)
+        await self.state.add_service(service_definition({"Name": name, "Connect": connect}), token=TOKEN)
 
-    def publish(self, **fields):
-        sidecar = CA.sidecar("pay", inbound=INBOUND, **fields)
-        self.external.put(PROXY_ID, ExternalProxy(sidecar, Proxy("pay"), WorkerConfig(0)))
+    def publish(self, config=None, inbound=INBOUND, **fields):
+        sidecar = CA.sidecar("pay", inbound=inbound, **fields)
+        self.external.put(PROXY_ID, ExternalProxy(sidecar, Proxy("pay", config=config or {}), WorkerConfig(0)))
+
+    async def connect(self, *requests, token=TOKEN):
+        transport, served = trio.testing.memory_stream_pair()
+        self._nursery.start_soon(self._server.serve, served, "127.0.0.1")
+        stream = Stream(transport, token)
+        await stream.send(*requests)
+        return stream
 
     async def exchange(self, *requests):
         """Send these requests on a new stream. Return the immediate responses, and the error that ended it or ""."""
-        transport, served = trio.testing.memory_stream_pair()
-        self._nursery.start_soon(self._server.serve, served, "127.0.0.1")
-        client = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
-        client.initiate_connection()
-        pseudo = {":method": "POST", ":scheme": "http", ":authority": "agent", ":path": DELTA}
-        client.send_headers(1, [*pseudo.items(), ("content-type", "application/grpc"), ("x-consul-token", TOKEN)])
-        for request in requests:
-            data = DeltaRequest(node={"id": PROXY_ID}, **request).SerializeToString()
-            client.send_data(1, b"\0" + len(data).to_bytes(4) + data)
-        await transport.send_all(client.data_to_send())
-        await trio.testing.wait_all_tasks_blocked()
-        while trio.testing.active_thread_count():
-            await trio.testing.wait_all_threads_completed()
-            await trio.testing.wait_all_tasks_blocked()
-        events = client.receive_data(bytes(await transport.receive_some()))
-        await transport.aclose()
-        messages = (one.data[5:] for one in events if isinstance(one, h2.events.DataReceived))
-        trailers = (dict(one.headers) for one in events if isinstance(one, h2.events.TrailersReceived))
-        return list(map(DeltaResponse.FromString, messages)), unquote(next(trailers, {}).get("grpc-message", ""))
+        stream = await self.connect(*requests)
+        async with stream.transport:
+            return await stream.receive()
 
     async def leaf_or_error(self):
         responses, error = await self.exchange({"type_url": SECRET, "resource_names_subscribe": ["leaf"]})
@@ -129,6 +169,65 @@ async def test_an_envoy_that_reconnects_after_its_proxy_was_given_back_loses_its
     )
     assert (response.type_url, list(response.removed_resources)) == (LISTENER, ["public"])
     assert "the agent's workers run the proxy" in error
+
+
+async def test_a_stalled_stream_does_not_get_the_key_that_another_stream_rendered(agent):
+    await agent.register()
+    agent.publish()
+    stalled = await agent.connect({"type_url": SECRET, "resource_names_subscribe": ["leaf"]})
+    (first,), _ = await stalled.receive()
+    await stalled.send({"type_url": SECRET, "response_nonce": first.nonce})
+    resume = await stalled.stall({"type_url": CLUSTER})
+    _chain, key = leaf = CA.leaf("pay", namespace="shop")
+    agent.publish(leaf=leaf)
+    allowed = await agent.connect({"type_url": SECRET, "resource_names_subscribe": ["leaf"]}, token=WIDE_TOKEN)
+    (response,), _ = await allowed.receive()
+    assert key.encode() in response.SerializeToString()
+    await agent.state.remove_service("pay")
+    agent.external.put(PROXY_ID, None)
+    await resume()
+    responses, _ = await stalled.receive()
+    assert [one.type_url for one in responses] == [CLUSTER]
+
+
+async def test_a_stream_ends_when_its_proxy_is_registered_in_another_letter_case(agent):
+    await agent.register()
+    agent.publish()
+    stream = await agent.connect({"type_url": LISTENER})
+    await stream.receive()
+    await agent.register(name="Pay")
+    agent.external.put(PROXY_ID, None)
+    assert await stream.receive() == ([], "the proxy 'pay-sidecar-proxy' is now 'Pay-sidecar-proxy'")
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"envoy_public_listener_json": '{"name": "mine", "adress": {}}'},
+        {"envoy_listener_tracing_json": '{"sampling": 1}'},
+    ],
+)
+async def test_an_override_with_an_unknown_field_leaves_the_generated_listener(agent, config):
+    await agent.register()
+    agent.publish(config, replace(INBOUND, protocol="http"))
+    stream = await agent.connect({"type_url": LISTENER})
+    (response,), _ = await stream.receive()
+    assert [one.name for one in response.resources] == ["public_listener:127.0.0.1:21000"]
+    (reported,) = agent.external.status(PROXY_ID).approximations
+    assert reported.startswith(f"{next(iter(config))} does not match Envoy's API")
+
+
+@pytest.mark.parametrize("mistyped", ['{"name": "other", "adress": {}}', "{"])
+async def test_a_mistyped_override_leaves_the_last_valid_one(agent, mistyped):
+    await agent.register()
+    agent.publish({"envoy_public_listener_json": '{"name": "mine"}'})
+    stream = await agent.connect({"type_url": LISTENER})
+    await stream.receive()
+    for _ in range(2):
+        agent.publish({"envoy_public_listener_json": mistyped})
+        (response,), _ = await agent.exchange({"type_url": LISTENER})
+        assert [one.name for one in response.resources] == ["mine"]
+    assert agent.external.status(PROXY_ID).approximations[0].endswith("its last valid value stays")
 
 
 async def test_the_event_loop_neither_renders_nor_encodes_a_listener(agent):

@@ -80,6 +80,8 @@ def test_exact_balance_reaches_the_listeners_that_it_is_set_for(settings, expect
         (SIDECAR, {"config": {"envoy_listener_json": LISTENER}}, "envoy_listener_json in the proxy's own Config"),
         (SIDECAR, {"api": {"envoy_cluster_json": "{}"}, "port": 0}, "envoy_cluster_json for the upstream api"),
         (SIDECAR, {"api": {"envoy_listener_json": '{"name": "public_listener::::21000"}'}}, "of another listener"),
+        (SIDECAR, {"config": {"envoy_public_listner_json": LISTENER}}, "unknown key 'envoy_public_listner_json'"),
+        (SIDECAR, {"api": {"envoy_stats_tags": ["a=b"]}}, "unknown key 'envoy_stats_tags' in an upstream's"),
         (BARE, {"config": {"envoy_local_cluster_json": "{}"}}, "without a public listener"),
         (GATEWAY, {"config": {"envoy_public_listener_json": LISTENER}}, "envoy_public_listener_json in a gateway's"),
         (GATEWAY, {"config": {"balance_outbound_connections": EXACT}}, "balance_outbound_connections in a gateway's"),

@@ -2,6 +2,7 @@
 
 import json
 import random
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from mesh.authz import SourceRule
 from mesh.envoy.builder import Builder
 from mesh.envoy.operators import envoy_format
-from mesh.envoy.options import Options
+from mesh.envoy.options import Options, mtls_age_max_s
 from mesh.envoy.proto import duration
 from mesh.envoy.render import render
 from mesh.model.match import RouteMatch
@@ -19,6 +20,7 @@ from mesh.proxy.sidecar_config import (
     InboundListener,
     LimitsConfig,
     OutboundListener,
+    PoolPolicy,
     SidecarConfig,
     TargetConfig,
     TrustBundle,
@@ -26,6 +28,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.mesh_gateway import HOP_PROBATION
 from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
+from tests.support.workers import Authority
 
 DOMAIN = "local.consul"
 INBOUND = InboundListener("10.0.0.1", 21000, "127.0.0.1", 8080, intentions=(SourceRule("front", "allow"),))
@@ -220,6 +223,40 @@ def test_an_overridden_http_listener_authorizes_before_its_own_filters_or_is_not
     secured = overridden_chain(inbound, manager)["filters"][-1]["typed_config"]
     assert (secured["http_filters"], secured["normalize_path"]) == ([*ours[:-4], {"name": "mine"}], True)
     assert overridden_chain(inbound, {"name": "tcp"}) == generated_chain(inbound)
+
+
+def test_an_overridden_http_listener_still_removes_forged_headers_and_limits_connection_age():
+    inbound = replace(INBOUND, protocol="http")
+    fields = {"earlyHeaderMutationExtensions": [{"name": "mine"}], "commonHttpProtocolOptions": {"idleTimeout": "1s"}}
+    manager = {"name": "http", "typedConfig": {"@type": MANAGER, **fields}}
+    ours = generated_chain(inbound)["filters"][-1]["typed_config"]["early_header_mutation_extensions"]
+    secured = overridden_chain(inbound, manager)["filters"][-1]["typed_config"]
+    assert secured["early_header_mutation_extensions"] == [*ours, {"name": "mine"}]
+    assert secured["common_http_protocol_options"] == {"idle_timeout": "1s", "max_connection_duration": "3600s"}
+
+
+def test_only_mtls_connections_to_a_listener_have_a_maximum_age():
+    own = sidecar(target("api"), inbound=replace(INBOUND, protocol="http", mtls="permissive"))
+    ages = {
+        "transport_socket" in chain: manager["common_http_protocol_options"].get("max_connection_duration")
+        for listener in render(own, Options()).listeners.values()
+        for chain in listener["filter_chains"]
+        for manager in [chain["filters"][-1]["typed_config"]]
+    }
+    assert ages == {True: "3600s", False: None}
+
+
+@pytest.mark.parametrize(
+    ("lifetime_s", "configured_s", "expected"),
+    [(72 * 3600, 0, "3600s"), (3600, 0, "180s"), (3601, 0, "180s"), (72 * 3600, 86400, "12960s"), (3600, 30, "30s")],
+)
+def test_a_caller_replaces_its_connections_between_a_renewal_and_the_expiry(lifetime_s, configured_s, expected):
+    start_s = time.time()
+    chain, _key = Authority(lifetime_s=10**6).leaf("web", not_before_s=start_s, not_after_s=start_s + lifetime_s)
+    own = sidecar(target("api", pool=PoolPolicy(age_max_s=configured_s)))
+    cluster = render(own, Options(mtls_age_max_s=mtls_age_max_s(chain))).clusters[name_of("api")]
+    (options,) = cluster["typed_extension_protocol_options"].values()
+    assert options["common_http_protocol_options"]["max_connection_duration"] == expected
 
 
 def test_an_upgrade_with_its_own_filters_is_authorized_too():
