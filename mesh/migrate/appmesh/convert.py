@@ -204,12 +204,13 @@ class _Converter:
                 self._report.note(discovery, "ignored: instances are found in Mesh's catalog")
             if spec["namespaceSelector"]:
                 self._report.note(spec["namespaceSelector"], "add these namespaces to Mesh with the label `mesh/mode`")
+            spec["meshOwner"].take()  # the AWS account that shares the mesh
             self._report.unread(spec)
         return set(filters) != {"ALLOW_ALL"}
 
     def _add_workloads(self) -> None:
         drops_egress = self._drops_egress()
-        first_of: dict[object, tuple[Node, list[object]]] = {}
+        earlier: dict[str, list[tuple[Node, list[object]]]] = {}  # by namespace
         with_aws: set[str] = set()
         for node in self._nodes:
             origin, title = node.resource.origin, node.resource.title
@@ -219,15 +220,16 @@ class _Converter:
                 continue
             scope, strict = sidecar(node, self._backends(node), drops_egress=drops_egress), peer_authentication(node)
             closed = closed_node(node, self._nodes, self._report)
-            key, settings = (node.namespace, *sorted(node.selector.items())), [scope["spec"], bool(strict)]
-            first, first_settings = first_of.setdefault(key, (node, settings))
-            if settings != first_settings:
+            settings = [scope["spec"]["egress"], bool(strict)]
+            others = earlier.setdefault(node.namespace, [])
+            for other in (one for one, theirs in others if theirs != settings and _overlap(node, one)):
                 raise Unconvertible(
                     origin,
-                    f"{title} has the same workloads as {first.name}, but other backends or another TLS mode; tell "
+                    f"{title} has the same workloads as {other.name}, but other backends or another TLS mode; tell "
                     f"them apart with -service {node.name}=NAME or with their podSelector",
                 )
-            if first is node:
+            if all(one.selector != node.selector for one, _theirs in others):
+                others.append((node, settings))
                 self._report.add(scope, origin, f"The backends of {title}, and the mesh's egress filter")
                 if strict:
                     self._report.add(strict, origin, title)
@@ -257,6 +259,12 @@ class _Converter:
                 self._callers.allow(node.service, names, targets, tls, reference.field)
                 self._callers.allow_name(node.service, names, routing.service, reference.field)
         return services
+
+
+def _overlap(first: Node, second: Node) -> bool:
+    """Return whether one node's selector includes all workloads of the other. Only one Sidecar applies to each."""
+    ours, theirs = (first.selector or {}).items(), (second.selector or {}).items()
+    return ours <= theirs or theirs <= ours
 
 
 def _telemetry(name: str, namespace: str, labels: dict[str, str]) -> Json:

@@ -16,6 +16,7 @@ from mesh.migrate.appmesh.names import Service, manifest_name, service_named
 from mesh.migrate.appmesh.nodes import client_tls, has_access_log
 from mesh.migrate.appmesh.routes import EVERY_PATH, Route, Target
 from mesh.migrate.conversion import Field, Json, Report, Unconvertible
+from mesh.migrate.selectors import Labels, read_selector, text_map
 from mesh.model.match import StringMatch
 from mesh.model.matching import compile_string
 
@@ -63,7 +64,7 @@ def read_gateway(
     if spec["podSelector"]:
         report.note(spec["podSelector"], "the Envoy pods are replaced by Mesh's gateway")
     for selector in (spec["namespaceSelector"], spec["gatewayRouteSelector"]):
-        selector.take()  # `parent_of` has evaluated them
+        read_selector(selector)  # only to validate it; `parent_of` evaluates it
     servers = [_server(one, service, report) for one in spec["listeners"].items()]
     groups = []
     targets: list[Target] = []
@@ -102,27 +103,18 @@ def parent_of(route: Resource, inventory: Inventory, report: Report) -> Resource
     return found[0]
 
 
-def _selects_route(gateway: Resource, route: Resource, namespaces: Mapping[str, Field], report: Report) -> bool:
+def _selects_route(gateway: Resource, route: Resource, namespaces: Mapping[str, Labels], report: Report) -> bool:
     selector = gateway.spec["namespaceSelector"]
-    if not selector or not _selects(gateway.spec["gatewayRouteSelector"], route.origin["metadata"]["labels"]):
+    labels = text_map(route.origin["metadata"]["labels"])
+    if not selector or not read_selector(gateway.spec["gatewayRouteSelector"]).selects(labels):
         return False
     if route.namespace in namespaces:
-        return _selects(selector, namespaces[route.namespace], {"kubernetes.io/metadata.name": route.namespace})
-    if not any(selector.members().values()):
+        return read_selector(selector).selects(namespaces[route.namespace])
+    if not read_selector(selector).requirements:
         return True
     if gateway.namespace == route.namespace:
         report.warn(selector, f"the Namespace {route.namespace} is not in the input; it is assumed to be selected")
     return gateway.namespace == route.namespace
-
-
-def _selects(selector: Field, given: Field, implied: Mapping[str, str] | None = None) -> bool:
-    labels = {**(implied or {}), **{name: value.text() for name, value in given.members().items()}}
-    for expression in selector["matchExpressions"].items():
-        operator = expression["operator"].required().choice("In", "NotIn", "Exists", "DoesNotExist")
-        value, values = labels.get(expression["key"].text()), [one.text() for one in expression["values"].items()]
-        if (value in values if operator.endswith("In") else value is not None) != (operator in ("In", "Exists")):
-            return False
-    return all(labels.get(name) == value.text() for name, value in selector["matchLabels"].members().items())
 
 
 def _server(listener: Field, service: Service, report: Report) -> Json:

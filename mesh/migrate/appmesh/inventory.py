@@ -4,11 +4,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from mesh.migrate.appmesh.cloudformation import TYPE_PREFIX, Template
 from mesh.migrate.appmesh.spelling import rendered, respelled, terraform_value
-from mesh.migrate.conversion import Field, Report, Unconvertible
+from mesh.migrate.conversion import UNKNOWN_FIELD, Field, Json, Report, Unconvertible
+from mesh.migrate.selectors import Labels, read_selector, text_map
 from mesh.resources.foreign import APP_MESH_GROUP, APP_MESH_KINDS
 from mesh.resources.kubernetes import skip_reason
 
@@ -66,14 +67,24 @@ class Inventory:
 
     def __init__(self, documents: Sequence[Field], options: Options, report: Report) -> None:
         self.is_complete = True
-        self.namespace_labels: dict[str, Field] = {}
+        self.namespace_labels: dict[str, Labels] = {}
         self.parameter_names: set[str] = set()
         self._options, self._report = options, report
         self._by_name: dict[tuple[str, str, str], Resource] = {}
         self._by_object: dict[tuple[str, str, str], Resource] = {}
         self._mesh = options.mesh
-        for document in documents:
+        self._namespace_selectors: dict[str, Field] = {}  # by the name of their mesh
+        self._has_other_meshes = False
+        # Namespaces and Meshes come first, because they assign the other custom resources to a mesh.
+        for document in sorted(
+            documents, key=lambda one: cast(Json, one.value).get("kind") not in ("Namespace", "Mesh")
+        ):
             self._guarded(partial(self._read, document))
+        for one in self._by_name.values() if self._has_other_meshes else ():
+            if not one.mesh:
+                advice = "add its Namespace, or set `meshRef`" if one.version else "resolve its mesh's name"
+                report.error(one.origin, f"the input has several meshes, and that of {one.title} is unknown; {advice}")
+                self.is_complete = False
 
     def of_kind(self, kind: str) -> list[Resource]:
         """Return the resources of a kind, in the order of the input."""
@@ -115,7 +126,8 @@ class Inventory:
         if document["apiVersion"].text().startswith(f"{APP_MESH_GROUP}/"):
             self._custom_resource(document)
         elif value.get("kind") == "Namespace":
-            self.namespace_labels[document["metadata"]["name"].text()] = document["metadata"]["labels"]
+            name, labels = document["metadata"]["name"].text(), text_map(document["metadata"]["labels"])
+            self.namespace_labels[name] = {"kubernetes.io/metadata.name": name, **labels}
         elif "apiVersion" in value:
             if not skip_reason(value):
                 self._report.note(document["kind"], "skipped: it is not an App Mesh resource")
@@ -188,13 +200,27 @@ class Inventory:
         self.is_complete &= not self._report.unread(document)
         name = spec["awsName"].text(name)
         mesh = object_name if kind == "mesh" else spec["meshName"].text(spec["meshRef"]["name"].text())
+        if kind == "mesh" and spec["namespaceSelector"]:
+            self._namespace_selectors[mesh] = spec["namespaceSelector"]
+        mesh = mesh or self._mesh_of(namespace)
         self._add(Resource(kind, name, namespace, spec, document, mesh, "", version, object_name))
+
+    def _mesh_of(self, namespace: str) -> str:
+        """Return the name of the only Mesh that selects a Namespace of the input, or ""."""
+        if (labels := self.namespace_labels.get(namespace)) is None:
+            return ""
+        found = [name for name, one in self._namespace_selectors.items() if read_selector(one).selects(labels)]
+        return found[0] if len(found) == 1 else ""
 
     def _stack_resource(self, template: Template, logical_id: str, resource: Field) -> None:
         kind, properties = _kind(resource["Type"], resource["Type"].text()[len(TYPE_PREFIX) :]), resource["Properties"]
         if not template.exists(resource):
             self._report.note(resource["Condition"], f"skipped: the condition of {logical_id} is false")
             return
+        own = {f"{one[0].upper()}{one[1:]}Name" for one in (kind, _PARENTS.get(kind, kind))}
+        for key, member in properties.members().items():
+            if key not in (*own, "MeshName", "MeshOwner", "Spec", "Tags"):
+                raise Unconvertible(member, UNKNOWN_FIELD)
         mesh = ""
         with suppress(Unconvertible):  # a mesh's name is not part of the output
             mesh = template.resolved(properties["MeshName"]).text()
@@ -218,6 +244,7 @@ class Inventory:
         self._mesh = self._mesh or resource.mesh
         if resource.mesh not in ("", self._mesh):
             if self._options.mesh:
+                self._has_other_meshes = True
                 self._report.note(resource.origin, f"skipped: {resource.title} is in the mesh {resource.mesh}")
                 return
             raise Unconvertible(

@@ -10,12 +10,14 @@ from mesh.migrate.linkerd.clients import Sources
 from mesh.migrate.linkerd.inputs import GATEWAY_GROUP, POLICY_GROUP, Inputs, Resource
 from mesh.migrate.linkerd.requests import Part, allowed_parts, matches_of, rule_conditions
 from mesh.migrate.linkerd.routes import parents_of, require_valid
-from mesh.migrate.linkerd.servers import UNKNOWN_PORT, Server
-from mesh.migrate.linkerd.workloads import Labels, read_selector
+from mesh.migrate.linkerd.servers import Server
+from mesh.migrate.linkerd.workloads import UNKNOWN_PORT
+from mesh.migrate.selectors import Labels, read_selector
 from mesh.resources.istio.authorization_manifest import POLICY_VALUES_MAX
 from mesh.resources.names import ROOT_NAMESPACE
 
 AUDIT: Final = "all calls are allowed, but not logged as audited; use the annotation istio.io/dry-run to try a policy"
+_PARENT_FIELDS: Final = ("group", "kind", "name", "namespace")  # Linkerd rejects a route with a port or a section
 _RULE_VALUES_MAX: Final = POLICY_VALUES_MAX - 256  # leaves room for the selector
 
 
@@ -76,6 +78,9 @@ def _attach(inputs: Inputs, route: Resource, servers: Mapping[Resource, Server])
             try:
                 if parent["group"].text(route.group) != POLICY_GROUP:
                     raise Unconvertible(parent["group"], f"the group of a Server is {POLICY_GROUP}")
+                for name, member in parent.members().items():
+                    if member and name not in _PARENT_FIELDS:
+                        raise Unconvertible(member, f"a reference to a Server has only {', '.join(_PARENT_FIELDS)}")
                 require_valid(route, inputs.report)
                 server.matches += matches_of(route)
             except Unconvertible:

@@ -11,9 +11,10 @@ from mesh.migrate.conversion import Field, Unconvertible
 from mesh.migrate.linkerd import clients
 from mesh.migrate.linkerd.authorization import AUDIT, callers, write_policy
 from mesh.migrate.linkerd.inputs import Inputs, Resource
-from mesh.migrate.linkerd.servers import UNKNOWN_PORT, Server
+from mesh.migrate.linkerd.servers import Server
 from mesh.migrate.linkerd.settings import ACCESS_POLICIES
-from mesh.migrate.linkerd.workloads import DEFAULT_POLICY, REQUIRE_IDENTITY, Cluster, Labels, Workload, selectable
+from mesh.migrate.linkerd.workloads import DEFAULT_POLICY, REQUIRE_IDENTITY, UNKNOWN_PORT, Cluster, Workload
+from mesh.migrate.selectors import Labels, selectable
 
 _OPEN: Final = "all-unauthenticated"
 _NAME: Final = "default-inbound"

@@ -8,6 +8,7 @@ from typing import Final
 
 from mesh.migrate.conversion import UNKNOWN_FIELD, Field, Json, Report, Unconvertible, resource
 from mesh.migrate.linkerd.settings import Settings
+from mesh.migrate.selectors import text_map
 from mesh.model.duration import parse_duration_ns
 
 POLICY_GROUP: Final = "policy.linkerd.io"
@@ -170,11 +171,6 @@ def valid_name(given: Field, default: str = "") -> str:
     if not _NAME.fullmatch(name):
         raise Unconvertible(given, f"{name!r} is not a valid name; use lowercase letters, digits, `-` and `.`")
     return name
-
-
-def text_map(given: Field) -> dict[str, str]:
-    """Return a map of strings, such as labels."""
-    return {name: value.text() for name, value in given.members().items()}
 
 
 def duration(given: Field) -> str:

@@ -8,9 +8,9 @@ from mesh.migrate.linkerd.clients import Sources
 from mesh.migrate.linkerd.inputs import Inputs, Resource
 from mesh.migrate.linkerd.requests import Match
 from mesh.migrate.linkerd.settings import ACCESS_POLICIES
-from mesh.migrate.linkerd.workloads import Cluster, Labels, Selector, Workload, read_port, read_selector
+from mesh.migrate.linkerd.workloads import UNKNOWN_PORT, Cluster, Workload, read_port
+from mesh.migrate.selectors import Labels, Selector, read_selector
 
-UNKNOWN_PORT: Final = 0
 _PROTOCOLS: Final = {"unknown": "", "HTTP/1": "http", "HTTP/2": "http2", "gRPC": "grpc", "opaque": "tcp", "TLS": "tcp"}
 _PROXY_PORTS: Final = ("linkerd-admin", "linkerd-proxy")
 
@@ -103,6 +103,9 @@ def _resolve(server: Server, inputs: Inputs, cluster: Cluster) -> None:
         for one in cluster.workloads.get(namespace, ())
         if server.selector.selects(one.labels)
     }
+    for workload in (one for one in numbers if isinstance(port, str) and one.ports.get(port) == UNKNOWN_PORT):
+        reason = f"{workload.resource.name} has several ports named {port!r}; write a Server for each number"
+        raise Unconvertible(spec["port"], reason)
     distinct = set(numbers.values()) or {given}
     alternatives, is_exact = server.selector.alternatives()
     if distinct == {UNKNOWN_PORT}:

@@ -7,8 +7,8 @@ from mesh.migrate.conversion import Field, Json, Report, Unconvertible
 from mesh.migrate.linkerd.inputs import POLICY_GROUP, Inputs, Resource, number, seconds
 from mesh.migrate.linkerd.profiles import Profile
 from mesh.migrate.linkerd.routes import Key, Routed
-from mesh.migrate.linkerd.servers import UNKNOWN_PORT, Server
-from mesh.migrate.linkerd.workloads import Cluster, Service, ServicePort
+from mesh.migrate.linkerd.servers import Server
+from mesh.migrate.linkerd.workloads import UNKNOWN_PORT, Cluster, Service, ServicePort
 from mesh.names import qualified_name
 from mesh.proxy.probation import REQUESTS_MIN, WINDOW_S
 
@@ -49,7 +49,8 @@ def convert_target_policies(
 def _write_traffic(inputs: Inputs, source: Resource, service: Key, backends: Sequence[Key], policy: Json) -> None:
     names = dict.fromkeys(qualified_name(name, namespace) for namespace, name in (service, *backends))
     targets = {name: {"load_balancing": _PEAK_EWMA, **policy} for name in names}
-    entry = {"Kind": "service-traffic", "Name": next(iter(names)), "Traffic": {"targets": targets}}
+    meta = {"namespace": service[0]}  # the entry replaces the one with which the catalog sync declares the Service
+    entry = {"Kind": "service-traffic", "Name": next(iter(names)), "Meta": meta, "Traffic": {"targets": targets}}
     inputs.report.add(entry, source.document, f"{source.kind} {source.namespace}/{source.name}")
 
 

@@ -1,77 +1,29 @@
-"""Kubernetes' side of the input: label selectors, workloads and Services."""
+"""Kubernetes' side of the input: workloads and Services."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import product
-from math import prod
 from typing import Final, NamedTuple
 
-from mesh.kubernetes.catalog import instance_labels, port_protocol
-from mesh.migrate.conversion import Field, Unconvertible
-from mesh.migrate.linkerd.inputs import WORKLOAD_KINDS, Inputs, Resource, text_map
+from mesh.kubernetes.catalog import port_protocol
+from mesh.migrate.conversion import Field
+from mesh.migrate.linkerd.inputs import WORKLOAD_KINDS, Inputs, Resource
+from mesh.migrate.selectors import Labels, selectable, text_map
 from mesh.model.ports import protocol_by_name
-
-Labels = dict[str, str]
 
 DEFAULT_POLICY: Final = "config.linkerd.io/default-inbound-policy"
 REQUIRE_IDENTITY: Final = "config.linkerd.io/proxy-require-identity-inbound-ports"
 OPAQUE_PORTS: Final = "config.linkerd.io/opaque-ports"
-ALTERNATIVES_MAX: Final = 64  # policies for one selector
-# Mesh sets these labels of an instance itself, so a selector on them would not test the pod's.
-_OWN_LABELS: Final = frozenset(instance_labels("namespace", "account", "pod", {})[0])
+UNKNOWN_PORT: Final = 0
 
 _GENERATED_BY: Final = {"ReplicaSet": ("Deployment", "Rollout"), "Job": ("CronJob",)}  # named OWNER-SUFFIX
 
 
-class Requirement(NamedTuple):
-    """One condition of a label selector."""
-
-    key: str
-    operator: str
-    values: tuple[str, ...]
-
-
-class Selector(NamedTuple):
-    """A Kubernetes label selector. Without requirements, it selects everything."""
-
-    requirements: tuple[Requirement, ...] = ()
-
-    def selects(self, labels: Mapping[str, str]) -> bool:
-        """Return whether the labels meet every requirement."""
-        return all(
-            (labels.get(key) in values if operator.endswith("In") else key in labels) == (operator in ("In", "Exists"))
-            for key, operator, values in self.requirements
-        )
-
-    def alternatives(self) -> tuple[list[Labels], bool]:
-        """Return the `matchLabels` that together select at least the same pods, and whether they select no others."""
-        choices: dict[str, list[str]] = {}
-        listed = [one for one in self.requirements if one.operator == "In" and one.key not in _OWN_LABELS]
-        for key, _operator, values in listed:
-            choices[key] = [value for value in dict.fromkeys(values) if value in choices.get(key, values)]
-        if prod(map(len, choices.values())) > ALTERNATIVES_MAX:
-            return [{key: values[0] for key, values in choices.items() if len(values) == 1}], False
-        found = [dict(zip(choices, values, strict=True)) for values in product(*choices.values())]
-        return found, len(listed) == len(self.requirements)
-
-
-def read_selector(given: Field) -> Selector:
-    """Parse `matchLabels` and `matchExpressions`."""
-    found = [Requirement(key, "In", (value,)) for key, value in text_map(given["matchLabels"]).items()]
-    for one in given["matchExpressions"].items():
-        operator = one["operator"].required().choice("In", "NotIn", "Exists", "DoesNotExist")
-        values = tuple(value.text() for value in one["values"].items())
-        if operator.endswith("In") and not values:
-            raise Unconvertible(one, f"the operator {operator} requires values")
-        found.append(Requirement(one["key"].required().text(), operator, values))
-    for unknown in given.unread():
-        raise Unconvertible(unknown, "unknown field; a selector has matchLabels and matchExpressions")
-    return Selector(tuple(found))
-
-
 @dataclass(frozen=True, eq=False)
 class Workload:
-    """A pod template. `ports` are by name, and `match_labels` are the labels that outlast its rollouts."""
+    """A pod template. `match_labels` are the labels that outlast its rollouts.
+
+    `ports` are the TCP ports by name. A name that its containers give to several numbers has UNKNOWN_PORT.
+    """
 
     resource: Resource
     labels: Labels
@@ -136,11 +88,6 @@ class Cluster:
         return selectable(workload.match_labels if workload.match_labels and is_alone else workload.labels)
 
 
-def selectable(labels: Labels) -> Labels:
-    """Return the labels of a pod that a policy can select."""
-    return {key: value for key, value in labels.items() if key not in _OWN_LABELS}
-
-
 def read_port(given: Field) -> int | str:
     """Return the number or the name of a port."""
     return given.integer(least=1, most=65535) if given.required().text().lstrip("-").isdigit() else given.text()
@@ -159,12 +106,16 @@ def _workload(resource: Resource) -> Workload:
     owner = resource.spec["jobTemplate"]["spec"] if resource.kind == "CronJob" else resource.spec
     pod = resource.document if resource.kind == "Pod" else owner["template"]
     containers = (*pod["spec"]["initContainers"].items(), *pod["spec"]["containers"].items())
-    ports = (port for container in containers for port in container["ports"].items() if port["name"])
+    ports: dict[str, int] = {}
+    for port in (port for container in containers for port in container["ports"].items()):
+        if port["name"] and port["protocol"].text("TCP") == "TCP":
+            name, number = port["name"].text(), port["containerPort"].required().integer(least=1, most=65535)
+            ports[name] = number if ports.get(name, number) == number else UNKNOWN_PORT
     return Workload(
         resource,
         text_map(pod["metadata"]["labels"]),
         text_map(owner["selector"]["matchLabels"]),
-        {port["name"].text(): port["containerPort"].required().integer(least=1, most=65535) for port in ports},
+        ports,
         pod["metadata"]["annotations"].members(),
     )
 

@@ -140,6 +140,10 @@ def test_a_gateway_gets_only_the_routes_of_the_namespaces_that_it_selects(label,
 
 OTHER_MESH = {"virtualNode": node("b")["virtualNode"] | {"meshName": "other"}}
 
+LISTENERS = [{"portMapping": {"port": 80, "protocol": "http"}}]
+CLOUD_MAP = {"namespaceName": "shop.local", "serviceName": "api"}
+CANARY = {"awsCloudMap": CLOUD_MAP | {"attributes": [{"key": "version", "value": "canary"}]}}
+
 
 @pytest.mark.parametrize(
     ("documents", "message"),
@@ -150,6 +154,15 @@ OTHER_MESH = {"virtualNode": node("b")["virtualNode"] | {"meshName": "other"}}
         ([node("a", listener={"tsl": {"mode": "STRICT"}})], "listeners[0].tsl: unknown field"),
         ([provided("a")], "the virtual node a is not in the input"),
         ([described("route", "r", {}, virtualRouterName="x")], "the virtual router x is not in the input"),
+        ([STACK.replace("      Spec:", "      Sepc:")], "Properties.Sepc: unknown field"),
+        (
+            [node("api", "db", serviceDiscovery={"awsCloudMap": CLOUD_MAP}), node("new", serviceDiscovery=CANARY)],
+            "VirtualNode new has the same workloads as api, but other backends",
+        ),
+        (
+            [custom("VirtualGateway", "front", listeners=LISTENERS, gatewayRouteSelector={"matchLabel": {"a": "b"}})],
+            "gatewayRouteSelector.matchLabel: unknown field",
+        ),
         ([{"virtualNodes": []}], "the document names no App Mesh resource"),
         ([custom("VirtualThing", "a")], "VirtualThing is not a kind of App Mesh"),
         ([node("a"), node("b", serviceDiscovery={"dns": {"hostname": "a.other.local"}})], "-service a.other.local="),
@@ -165,6 +178,24 @@ def test_a_flag_chooses_among_meshes():
     assert [one for one in manifests(converted(node("a"), OTHER_MESH, mesh="other")) if "Sidecar" in one] == [
         "Sidecar b"
     ]
+
+
+def test_a_custom_resource_belongs_to_the_mesh_that_selects_its_namespace():
+    meshes = [
+        custom(
+            "Mesh", name, namespaceSelector={"matchLabels": {"mesh": name}}, egressFilter={"type": kind}, meshOwner="1"
+        )
+        for name, kind in (("dev", "ALLOW_ALL"), ("prod", "DROP_ALL"))
+    ]
+    pay = custom("VirtualNode", "pay", podSelector={"matchLabels": {"app": "pay"}})
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {"mesh": "prod"}}}
+    assert converted(pay, *meshes, namespace, mesh="dev").manifests == ()
+    found = manifests(converted(pay, *meshes, namespace, mesh="prod"))
+    assert [one["outboundTrafficPolicy"] for name, one in found.items() if "Sidecar" in name] == [
+        {"mode": "REGISTRY_ONLY"}
+    ]
+    (error,) = reported(converted(pay, *meshes, mesh="dev"))
+    assert "that of VirtualNode pay is unknown; add its Namespace" in error
 
 
 def test_the_command_prints_nothing_after_an_error_unless_asked_for_the_rest():

@@ -281,3 +281,24 @@ def test_a_missing_server_or_route_closes_its_namespace_and_no_other(dangling):
     assert [sidecar(output, app)("web") for app in ("api", "cart")] == [False, False]
     written = map(yaml.safe_load, output.manifests)
     assert [one["metadata"]["namespace"] for one in written if "rules" in one["spec"]] == ["bank"]
+
+
+def test_a_port_name_with_several_numbers_opens_none_of_them():
+    workload = deployment("api", {"metrics": 9090})
+    containers = workload["spec"]["template"]["spec"]["containers"]
+    containers.append({"ports": [{"name": "metrics", "containerPort": 9113, "protocol": "UDP"}]})
+    output = converted(server(port="metrics"), workload, **OPEN)
+    assert [sidecar(output, port=one)("web") for one in (9090, 9113)] == [False, True]
+    del containers[1]["ports"][0]["protocol"]
+    output = converted(server(port="metrics"), workload, **OPEN)
+    assert "several ports named 'metrics'" in losses(output, "error")["spec.port"]
+    assert [sidecar(output, port=one)("web") for one in (9090, 9113)] == [False, False]
+
+
+@pytest.mark.parametrize(("name", "value"), [("port", 80), ("sectionName", "http"), ("namspace", "bank")])
+def test_a_route_with_an_invalid_reference_to_its_server_grants_nothing(name, value):
+    orders = route("orders", "[{}]")
+    orders["spec"]["parentRefs"][0][name] = value
+    output = converted(server(), orders, allow("HTTPRoute orders", "web"))
+    assert list(losses(output, "error")) == [f"spec.parentRefs[0].{name}"]
+    assert not sidecar(output)("web")

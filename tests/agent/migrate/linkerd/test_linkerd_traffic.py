@@ -54,6 +54,11 @@ def test_a_profile_with_routes_disables_the_annotations_of_its_service():
     ]
 
 
+def test_a_traffic_entry_declares_the_namespace_of_its_service():
+    (entry,) = (one for one in written(service("api", {ACCRUAL: "consecutive"})) if "Kind" in one)
+    assert (entry["Name"], entry["Meta"]) == ("api_shop", {"namespace": "shop"})
+
+
 def test_nested_conditions_become_alternatives():
     condition = "{any: [{pathRegex: /a, method: PUT}, {pathRegex: /b, not: {any: [{method: GET}, {not: {any: [{method: GET}, {method: HEAD}, {method: POST}]}}]}}]}"  # noqa: E501
     (found,) = written(profile(f"{{routes: [{{condition: {condition}}}]}}"))
