@@ -1,7 +1,8 @@
 """A blocking client for the HTTP API of either side of a migration. Threads may share it."""
 
+import copy
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
@@ -41,9 +42,16 @@ class Cluster:
         self.missing_kinds: dict[str, set[str]] = {}  # the kinds of config entries that each build of Consul rejected
         self._http = http
         self._defaults = {key: value for key, value in (defaults or {}).items() if key != "stale"}
+        self._before_write: Callable[[], None] = lambda: None
 
     def __str__(self) -> str:
         return f"{self.name} at {self._http.base_url.copy_with(userinfo=b'')}"
+
+    def guarded(self, before_write: Callable[[], None]) -> "Cluster":
+        """Return a client that calls `before_write` immediately before each request other than a GET."""
+        client = copy.copy(self)
+        client._before_write = before_write
+        return client
 
     def call(
         self, method: str, path: str, body: object = None, params: Params | None = None, *, accept: Sequence[int] = ()
@@ -72,6 +80,8 @@ class Cluster:
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         params = {**self._defaults, **({"consistent": ""} if method == "GET" else {}), **(params or {})}
         shown = _QUERY_ID.sub(r"\1...", path)
+        if method != "GET":
+            self._before_write()
         try:
             with self._http.stream(method, path, params=params, content=content) as reply:
                 if not reply.is_success and reply.status_code not in accept:

@@ -8,12 +8,14 @@ from typing import NamedTuple
 
 from agent.migrate.archive import open_snapshot
 from agent.migrate.cluster import Cluster
+from agent.migrate.defaults import consul_acl_default, mesh_acl_default
 from agent.migrate.receipts import servers_of, writing_receipts
 from agent.migrate.source import ACLS_DISABLED, other_tenants, read_items, require_readable, require_same_permissions
 from agent.migrate.spool import Spool, open_spool
 from agent.migrate.target import write_items
 from agent.migrate.target.entries import restricts_calls
 from mesh.errors import MeshError, Refused
+from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
 from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown_name
 from mesh.migrate.consul.objects import dependencies
 from mesh.migrate.consul.report import LABELS, Tally
@@ -125,11 +127,9 @@ class Import:
         require_same_permissions(consul, permissions, require_readable(consul))
         agent = consul.get("/v1/agent/self", Body)
         self._servers = servers_of(consul)
-        debug = agent.get("DebugConfig") or {}
-        default = (debug.get("ACLResolverSettings") or debug).get("ACLDefaultPolicy")
-        acl_default = "deny" if debug.get("ACLsEnabled") and default == "deny" else "allow"
+        acl_default = consul_acl_default(agent)
         datacenter = str((agent.get("Config") or {}).get("Datacenter", ""))
-        intention_default = str(debug.get("DefaultIntentionPolicy") or acl_default)
+        intention_default = str((agent.get("DebugConfig") or {}).get("DefaultIntentionPolicy") or acl_default)
         return _Origin(datacenter, acl_default, intention_default, other_tenants(consul))
 
     def _check(self, spool: Spool, origin: _Origin) -> None:
@@ -151,7 +151,7 @@ class Import:
                     f"the snapshot lacks the auth method {', '.join(lost)}, because old versions of Consul save only "
                     "the first one; import again with -consul-http-addr, or run `mesh migrate mirror`"
                 )
-        agent, mode = self._mesh.get("/v1/agent/self", Body), self._mesh.get("/v1/acl/mode", Body)
+        agent = self._mesh.get("/v1/agent/self", Body)
         datacenter = self._options.datacenter or agent["Config"]["Datacenter"]
         if origin.datacenter not in ("", datacenter):
             warnings.append(
@@ -160,7 +160,7 @@ class Import:
             )
         consul = "Consul denies it" if origin.acl_default else "a snapshot does not contain Consul's default policy"
         may_deny = {"deny", ""} if has_acls else {"deny"}
-        if origin.acl_default in may_deny and (mode["Mode"], mode["DefaultPolicy"]) != ("deny", "deny"):
+        if origin.acl_default in may_deny and mesh_acl_default(self._mesh) == "allow":
             warnings.append(f"Mesh allows a request that no ACL rule covers, and {consul}; see `mesh acl mode`")
         if origin.intention_default in may_deny and agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
             warnings.append(f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy")
@@ -175,19 +175,18 @@ class Import:
         dry_run = is_comparison or self._options.dry_run
         failed: set[tuple[Kind, str]] = set()
         activity = "Comparing" if dry_run else "Importing"
-        entries = spool.items("entry") if "entry" in spool.kinds else ()
-        restricting = {item.name for item in entries if restricts_calls(item)}
+        guards = (item for kind in ("entry", "binding-rule") if kind in spool.kinds for item in spool.items(kind))
+        risks = {(item.kind, item.name): text for item in guards if (text := _risk_without(item))}
+
+        def warn(text: str) -> None:
+            if not is_comparison and text not in self.report.warnings:
+                self.report.warnings.append(text)
 
         def record(kind: Kind, result: Result) -> None:
             if result.outcome == "rejected" and kind in ("policy", "role", "auth-method"):
                 failed.add((kind, result.name))
-            is_lost = result.outcome in ("rejected", "conflict") and not is_comparison
-            if is_lost and kind == "entry" and result.name in restricting:
-                text = (
-                    f"some {result.name.partition('/')[0]} entries that restrict access are not imported, so Mesh may "
-                    "allow calls that Consul denies"
-                )
-                self.report.warnings += [] if text in self.report.warnings else [text]
+            if result.outcome in ("rejected", "conflict") and (kind, result.name) in risks:
+                warn(risks[kind, result.name])
             result = result._replace(name=_shown(spool, kind, result.name))
             tally.add(kind, result, explains=is_comparison)
             if not is_comparison:
@@ -195,14 +194,20 @@ class Import:
             self._progress(f"{activity} {LABELS[kind]}", tally.counts[kind].total(), spool.counts[kind])
 
         def importable(kind: Kind) -> Iterator[Item]:
+            unsafe = _unsafe_methods(spool, failed) if kind == "binding-rule" else {}
             for item in spool.items(kind):
                 # Without one of its policies a token could have more permissions, because that policy may deny.
                 missing = next((one for one in dependencies(item) if one in failed), None)
                 if item.skip:
                     record(kind, Result(item.name, "skipped", item.skip))
                 elif missing is not None:
+                    risks.pop((kind, item.name), None)  # no login uses the rules of a rejected auth method
                     reason = f"it needs the rejected {missing[0]} {_shown(spool, *missing)}"
                     record(kind, Result(item.name, "rejected", reason))
+                elif cause := unsafe.get(item.body.get("AuthMethod", "")):
+                    risks.pop((kind, item.name), None)
+                    warn(f"{cause}, so none of that method's binding rules is imported")
+                    record(kind, Result(item.name, "rejected", cause))
                 else:
                     yield item
 
@@ -212,6 +217,26 @@ class Import:
                 for result in write_items(self._mesh, kind, importable(kind), overwrite=overwrite, dry_run=dry_run):
                     receipts.add(result)
                     record(kind, result)
+
+
+def _risk_without(item: Item) -> str:
+    """Return the warning for an item that restricts access and is not imported, or "" for any other item."""
+    if restricts_calls(item):
+        return (
+            f"some {item.name.partition('/')[0]} entries that restrict access are not imported, so Mesh may allow "
+            "calls that Consul denies"
+        )
+    if may_restrict_logins(item):
+        return (
+            "some binding rules for roles or policies are not imported, so a login that matches another rule of their "
+            "auth method may get more permissions than in Consul"
+        )
+    return ""
+
+
+def _unsafe_methods(spool: Spool, failed: Collection[tuple[Kind, str]]) -> dict[str, str]:
+    rejected = [item for kind in BOUND_KINDS for item in spool.items(kind) if (kind, item.name) in failed]
+    return unsafe_methods(spool.items("binding-rule"), rejected)
 
 
 def _lost_auth_methods(spool: Spool) -> list[str]:

@@ -26,6 +26,7 @@ Permissions = tuple[int, ...]
 """The ModifyIndex of a token and of its roles and policies. It differs after any change to the token's permissions."""
 
 ACLS_DISABLED: Final = 401
+CONNECT_DISABLED: Final = "Connect must be enabled"  # in the body of an error
 ABSENT_KEY: Final = f"{MIRROR_KEY_PREFIX}absent"  # its 404 has the index of the whole store, without a scan of it
 _BLOCK_CHARS: Final = 1 << 18
 _DENY: Final = re.compile(r'[=:]\s*"deny"', re.IGNORECASE)
@@ -113,30 +114,59 @@ def read_entries(cluster: Cluster, kind: str, missing: set[str] | None = None) -
     Such a kind is added to `missing`, and then not requested again, because Consul logs an error for each request.
     """
     missing = set() if missing is None else missing
+    # Consul 1.9 accepts the kind before it has converted its intentions to entries, which waits until all servers are
+    # upgraded. They are read first, so that a conversion between the two reads hides none.
+    intentions, index = _intentions(cluster) if (cluster.name, kind) == ("Consul", SERVICE_INTENTIONS) else ([], 0)
+    names = set()
     if kind not in missing:
         try:
-            yield from (objects.entry_item(kind, fields) for fields in _listed(cluster, f"/v1/config/{kind}"))
-            return
+            for fields in _listed(cluster, f"/v1/config/{kind}"):
+                item = objects.entry_item(kind, fields)
+                names.add(item.name.lower())
+                yield item
+            intentions = [one for one in intentions if one.get("ID")]  # the others come from entries
         except ApiError as error:
             needs_enterprise = kind in _ENTERPRISE_KINDS and "enterprise" in error.body.lower()
             if "invalid config entry kind" not in error.body and not needs_enterprise:
                 raise
             missing.add(kind)
-    if kind == SERVICE_INTENTIONS:
-        response = cluster.call("GET", "/v1/connect/intentions")
-        # The list's index, because deleting an intention changes no ModifyIndex.
-        index = int(response.headers.get("X-Consul-Index", "0"))
-        yield from objects.intention_items(cluster.decoded(response, list[Body]), index)
+    yield from (item for item in objects.intention_items(intentions, index) if item.name.lower() not in names)
+
+
+def _intentions(consul: Cluster) -> tuple[list[Body], int]:
+    """Return the intentions and the list's index, because deleting an intention changes no ModifyIndex."""
+    try:
+        response = consul.call("GET", "/v1/connect/intentions")
+    except ApiError as error:
+        if CONNECT_DISABLED not in error.body:
+            raise
+        return [], 0
+    return consul.decoded(response, list[Body]), _index_of(response)
+
+
+def read_index(consul: Cluster, path: str, params: Params) -> int:
+    """Return the index of a read, or 0 if its feature is off."""
+    try:
+        return _index_of(consul.call("GET", path, None, params, accept=(ACLS_DISABLED, 404)))
+    except ApiError as error:
+        if CONNECT_DISABLED not in error.body:
+            raise
+        return 0
+
+
+def _index_of(response: httpx.Response) -> int:
+    index = response.headers.get("X-Consul-Index", "")
+    return int(index) if index.isdecimal() else 0
 
 
 def read_keys(cluster: Cluster, name: str = "", *, recurse: bool = True) -> Iterator[Item]:
     """Yield the keys that start with `name`, or without `recurse` only that key."""
     try:
-        for fields in _listed(cluster, _key_path(name), {"recurse": ""} if recurse else None, empty=404):
+        for fields in _listed(cluster, key_path(name), {"recurse": ""} if recurse else None, empty=404):
             item = objects.key_item(fields)
             # Consul's JSON has U+FFFD for each byte that is not UTF-8. No key has the resulting name.
             is_suspect = bool(item.body) and "\ufffd" in item.name
-            if is_suspect and cluster.call("GET", _key_path(item.name), accept=(404,)).status_code == 404:
+            if is_suspect and cluster.call("GET", key_path(item.name), accept=(404,)).status_code == 404:
                 item = Item("key", item.name, {}, item.index, problem="its name is not UTF-8")
             yield item
     except MALFORMED as error:
@@ -153,18 +183,18 @@ def key_index(consul: Cluster, folder: str) -> int:
     """Return an index that changes with every key in a folder such as `app/`, or in the whole store for ""."""
     # Without its slash, the folder is one name in the response. The index then covers `app2/` too.
     name, params = (folder.removesuffix("/"), {"keys": "", "separator": "/"}) if folder else (ABSENT_KEY, {})
-    index = _get_key(consul, name, params).headers["X-Consul-Index"]
-    return int(index) if index.isdecimal() else 0
+    return _index_of(_get_key(consul, name, params))
 
 
 def _get_key(cluster: Cluster, name: str, params: Params) -> httpx.Response:
-    response = cluster.call("GET", _key_path(name), None, params, accept=(404,))
+    response = cluster.call("GET", key_path(name), None, params, accept=(404,))
     if "X-Consul-Index" not in response.headers:
         raise ProtocolError(f"{cluster} has no endpoint /v1/kv/; check the address")
     return response
 
 
-def _key_path(name: str) -> str:
+def key_path(name: str) -> str:
+    """Return the path of a key in the HTTP API."""
     return f"/v1/kv/{quote(name, safe='')}"
 
 

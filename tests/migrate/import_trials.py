@@ -242,6 +242,21 @@ def test_an_auth_method_that_consul_left_out_of_its_snapshot_is_named(world):
     assert warning.startswith("the snapshot lacks the auth method second")
 
 
+def test_no_login_gets_only_some_of_its_roles_and_policies(world):
+    def rule(number, bind_type, name, **more):
+        fields = {"ID": uuid_of(number), "AuthMethod": "pods", "BindType": bind_type, "BindName": name}
+        return BINDING_RULE, {**fields, **more}
+
+    def warnings(*records):
+        report = world.report(*world.made(*records, rule(42, "service", "web")), "-dry-run")
+        return report["Counts"]["binding-rule"], report["Warnings"][-1]
+
+    counts, warning = warnings(policy_record(41, "limits", 'kye "" { policy = "deny" }'), rule(43, "policy", "limits"))
+    assert (counts, "can need the rejected policy limits" in warning) == ({"rejected": 2}, True)
+    counts, warning = warnings(rule(43, "role", "reader", Novel=1))
+    assert (counts, "more permissions than in Consul" in warning) == ({"created": 1, "rejected": 1}, True)
+
+
 def test_one_bad_key_does_not_hold_back_the_others(world):
     session = world.mesh.write("/v1/session/create", {"NodeChecks": []})["ID"]
     assert world.mesh.write(f"/v1/kv/batch/locked?acquire={session}", "mine")

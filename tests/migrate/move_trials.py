@@ -222,15 +222,6 @@ def test_nothing_is_deleted_when_consul_silently_filters_every_read(move):
     move.wait(lambda: move.has_key("wake"))
 
 
-def test_nothing_is_deleted_while_consul_has_a_lower_index_than_before(move):
-    move.mesh.write("/v1/kv/mesh-migrate/index/kv", 10**9)  # as if Consul had started anew
-    move.consul.write("/v1/kv/wake", None, "DELETE")
-    move.wait(lambda: "new or restored cluster" in str(move.mesh.read("/v1/kv/mesh-migrate/lock?raw")))
-    assert move.has_key("wake")
-    move.mesh.write("/v1/kv/mesh-migrate/index/kv", None, "DELETE")
-    move.wait(lambda: not move.has_key("wake"))
-
-
 def test_a_standby_takes_over_and_deletes_what_consul_deleted_meanwhile(move):
     token = move.new_token("revoked", "")
     move.wait(lambda: move.is_valid_in_mesh(token))
@@ -289,6 +280,28 @@ def test_an_intention_in_consul_still_decides_calls_in_mesh(move):
         intention = {"SourceName": "web", "DestinationName": "api", "Action": action}
         move.consul.write(f"/v1/connect/intentions/{move.intention}", intention)
         move.wait(lambda action=action: all(host.reaches_api() == (action == "allow") for _ in range(20)))
+
+
+def test_nothing_is_deleted_after_a_restore_of_consul_until_that_is_accepted(move):
+    snapshot = move.consul.save_snapshot(move.folder / "earlier.snap").read_bytes()
+    move.consul.write("/v1/kv/lost", "x")
+    move.wait(lambda: move.has_key("lost"))
+    assert not move.has_key("mesh-migrate/paused")
+    assert move.consul.request("PUT", "/v1/snapshot", snapshot)[0] == 200
+    move.wait(lambda: "new or restored cluster" in str(move.mesh.read("/v1/kv/mesh-migrate/lock?raw")))
+    move.consul.write("/v1/kv/wake", "y")
+
+    def stored_index() -> int:
+        return max(move.mesh.read("/v1/kv/mesh-migrate/index/kv?raw").values())
+
+    move.wait(lambda: stored_index() >= move.consul.read("/v1/kv/wake")[0]["ModifyIndex"])
+    assert move.has_key("lost")
+
+    def is_accepted() -> bool:
+        move.mesh.write("/v1/kv/mesh-migrate/paused", None, "DELETE")
+        return not move.has_key("lost")
+
+    move.wait(is_accepted)
 
 
 def test_finish_rotates_the_root_and_old_tokens_work_without_consul(move):

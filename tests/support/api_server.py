@@ -7,6 +7,7 @@ import trio
 
 from agent.acl.own_tokens import OwnTokens
 from agent.acl.resolver import ServerResolver
+from agent.api.acl.imports import AclImportApi
 from agent.api.acl.login import LoginApi
 from agent.api.acl.methods import AuthMethodsApi
 from agent.api.acl.mode import AclModeApi
@@ -170,6 +171,7 @@ def _acl_families(backend: MemoryBackend, runtime: Runtime) -> tuple[object, ...
         ReplicationApi(*common, mode=mode, ask=no_copies),
         PoliciesApi(*common, mode=mode),
         AuthMethodsApi(*common, mode=mode),
+        AclImportApi(*common, mode=mode, unix_time_s=runtime.unix_time_s),
         LoginApi(*common, mode=mode, login=logins.login, logout=logins.logout),
         AclModeApi(backend, "dc1"),
         AgentTokensApi(OwnTokens(AclTokens(), data_dir="", is_kept=False), mode),

@@ -31,6 +31,7 @@ from mesh.model.query import FindAclToken, ListAcl, ReadOptions
 from mesh.names import fold
 
 OBJECTS_MAX: Final = 256
+NOT_UPDATABLE: Final = "the stored object must be deleted first"  # the start of a reason
 _BODY_BYTES_MAX: Final = 4 << 20
 _CONCURRENT_WRITES: Final = 64  # these share their Raft round trips and disk syncs
 
@@ -190,8 +191,8 @@ def _require_same_identity(old: AclRow | None, new: AclRow) -> None:
             raise Refused("the ID is the name of another object")
         case AclToken() as stored, AclToken() as token:
             if (_digest(stored), stored.is_local) != (_digest(token), token.is_local):
-                raise Refused("the stored token with this AccessorID has another SecretID or Local flag")
+                raise Refused(f"{NOT_UPDATABLE}, because it has another SecretID or Local flag")
         case AclAuthMethod() as stored_method, AclAuthMethod() as method if stored_method.kind != method.kind:
-            raise Refused(f"the stored auth method has the type {stored_method.kind}")
+            raise Refused(f"{NOT_UPDATABLE}, because it has the type {stored_method.kind}")
         case AclBindingRule() as stored_rule, AclBindingRule() as rule if stored_rule.auth_method != rule.auth_method:
-            raise Refused(f"the stored binding rule belongs to the auth method {stored_rule.auth_method}")
+            raise Refused(f"{NOT_UPDATABLE}, because it belongs to the auth method {stored_rule.auth_method}")

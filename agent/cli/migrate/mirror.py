@@ -13,7 +13,10 @@ _TIMEOUT_S = 30.0
 @click.command(cls=GoCommand)
 @consul_flags
 @click.option(
-    "-exclude-prefix", "excluded", multiple=True, help="Leave keys with this prefix alone. Can be given several times."
+    "-exclude-prefix",
+    "excluded",
+    multiple=True,
+    help="Leave keys with this prefix alone, in every mirror and after restarts. Can be given several times.",
 )
 @click.option("-no-sidecars", is_flag=True, help="Copy no sidecars, so that the clusters need no common root.")
 @click.option("-default-namespace-only", is_flag=True, help="Leave out Consul Enterprise's namespaces and partitions.")

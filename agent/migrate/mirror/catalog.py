@@ -24,11 +24,10 @@ def read_catalog(cluster: Cluster, after_index: int = 0) -> tuple[list[Node], in
     return decode_catalog(response.content), int(response.headers.get("X-Consul-Index", "0"))
 
 
-def apply_writes(target: Cluster, writes: Iterable[Write], term: Term) -> list[str]:
+def apply_writes(target: Cluster, writes: Iterable[Write]) -> list[str]:
     """Send the writes, and return the errors of those that were rejected."""
     errors = []
     for write in writes:
-        term.require()
         try:
             target.call("PUT", f"/v1/catalog/{write.verb}", write.body)
         except ApiError as error:
@@ -42,8 +41,9 @@ class CatalogStream:
     """One direction of the catalog mirror, from the cluster `side`."""
 
     def __init__(self, pair: Pair, side: Side, term: Term) -> None:
-        self._pair, self._side, self._term = pair, side, term
-        self._source, self._target = (pair.consul, pair.mesh) if side == "consul" else (pair.mesh, pair.consul)
+        self._pair, self._side = pair, side
+        self._source, target = (pair.consul, pair.mesh) if side == "consul" else (pair.mesh, pair.consul)
+        self._target = target.guarded(term.require)
         self._index = 0
         self._copied: dict[str, Node] | None = None
         self._compared_at = -math.inf
@@ -61,7 +61,7 @@ class CatalogStream:
             self._pair.require_complete(self._source, since)
             self._pair.require_complete(self._target, since)
             plan = plan_copies(copies, present, self._side)
-            rejected = apply_writes(self._target, plan.writes, self._term)
+            rejected = apply_writes(self._target, plan.writes)
             written, self._compared_at = len(plan.writes) - len(rejected), read_at
             blocked = [f"the node {name} exists and is not a copy; deregister or rename it" for name in plan.blocked]
             if rejected or blocked:

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from agent.migrate.cluster import Cluster
-from mesh.errors import Refused
+from mesh.errors import MeshError
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX
 
 SESSION_NAME: Final = "mesh migrate"
@@ -37,6 +37,10 @@ class _Row(msgspec.Struct, rename="pascal"):
     session: str = ""
 
 
+class LockLost(MeshError):
+    """A write without the lock. It is not a Refused, which a writer would take for the rejection of one object."""
+
+
 class Term:
     """One uninterrupted period of holding the lock. Writes pause while its renewal is overdue."""
 
@@ -50,9 +54,9 @@ class Term:
         return not self.is_over and time.monotonic() < self.ends_at
 
     def require(self) -> None:
-        """Raise Refused unless the term is current."""
+        """Raise LockLost unless the term is current."""
         if not self.is_current:
-            raise Refused("the mirror's lock was lost, or not renewed in time")
+            raise LockLost("the mirror's lock was lost, or not renewed in time")
 
 
 class MirrorLock:

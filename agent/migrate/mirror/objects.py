@@ -7,26 +7,27 @@ then, and an object that Consul never had is left alone.
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
 
 import msgspec
 
+from agent.api.acl.imports import NOT_UPDATABLE
 from agent.migrate.cluster import Cluster
+from agent.migrate.mirror.exclusions import read_exclusions
+from agent.migrate.mirror.history import Indexes, pause, record_indexes, require_unpaused
 from agent.migrate.mirror.key_tree import KeyTree
 from agent.migrate.mirror.lock import Term
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.streams import Pass
 from agent.migrate.receipts import read_receipts
-from agent.migrate.source import ABSENT_KEY, key_names, read_items, read_node
+from agent.migrate.source import ABSENT_KEY, key_names, read_index, read_items, read_node
 from agent.migrate.target import delete_items, write_items
 from agent.migrate.target.entries import restricts_calls
 from agent.migrate.target.keys import LOCKED
-from mesh.errors import Refused
+from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
 from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result, shown_name
-from mesh.migrate.consul.ledger import IMPORTED, INDEXED_KINDS, PENDING, Ledger, digest, version_of
-
-T = TypeVar("T")
+from mesh.migrate.consul.ledger import INDEXED_KINDS, PENDING, UNKNOWN, Ledger, digest, version_of
 
 POLL_S: Final = 0.5
 REREAD_S: Final = 60.0  # the objects are read this often even if no index has changed
@@ -36,6 +37,7 @@ ATTEMPTS: Final = 3  # an object can arrive a pass ahead of one that it refers t
 
 _LEDGER_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}copied"
 _NO_MATCH: Final = "mesh-migrate"
+_NOT_WRITTEN: Final = ("rejected", "skipped")
 
 
 class _Subject(NamedTuple):
@@ -62,7 +64,9 @@ OBJECT_STREAMS: Final = {
             "/v1/query": {},
         },
     ),
-    "external-nodes": _Subject(("node",), {"/v1/catalog/services": {}, "/v1/health/state/warning": {}}),
+    "external-nodes": _Subject(
+        ("node",), {"/v1/catalog/nodes": {}, "/v1/catalog/services": {}, "/v1/health/state/warning": {}}
+    ),
 }
 
 
@@ -71,8 +75,11 @@ class _Shard(msgspec.Struct, rename="pascal"):
 
 
 class _Changes(NamedTuple):
+    """The objects to write, the digests of those to delete, and for binding rules all that Consul has."""
+
     items: list[Item]
     deleted: set[int]
+    rules: tuple[Item, ...] = ()
 
 
 def names_in(cluster: Cluster, kind: Kind) -> list[str]:
@@ -98,47 +105,47 @@ def _external_nodes(cluster: Cluster) -> list[Item]:
 
 
 class ObjectStream:
-    """The stream `name` of OBJECT_STREAMS. It ignores keys that start with one of `excluded`."""
+    """The stream `name` of OBJECT_STREAMS. It ignores keys that start with one of `excluded` or a stored exclusion."""
 
     def __init__(self, pair: Pair, name: str, excluded: tuple[str, ...], term: Term) -> None:
-        self._pair, self._term = pair, term
+        self._pair, self._name = pair, name
+        self._mesh = pair.mesh.guarded(term.require)
         self._subject = OBJECT_STREAMS[name]
-        self._index_key = f"{MIRROR_KEY_PREFIX}index/{name}"
-        self._excluded = (MIRROR_KEY_PREFIX, *excluded)
+        self._always_excluded = self._excluded = (MIRROR_KEY_PREFIX, *excluded)
         self._ledgers: dict[Kind, Ledger] = {}
         self._keys = KeyTree(pair.consul, self._excluded, self._is_due)
-        self._indexes: list[str] = []
+        self._indexes: Indexes = {}
         self._read_at = -math.inf
         self._notes: list[str] = []
         self._rejections: Counter[tuple[Kind, str]] = Counter()
 
     def step(self) -> Pass:
-        known, self._indexes = self._indexes, []  # until this pass has succeeded, the next one does not wait
+        known, self._indexes = self._indexes, {}  # until this pass has succeeded, the next one does not wait
         if known:
             time.sleep(POLL_S)
         read_at = time.monotonic()
-        indexes = [
-            self._pair.consul.call("GET", path, None, params, accept=(401, 404)).headers.get("X-Consul-Index", "")
-            for path, params in self._subject.probes.items()
-        ]
+        indexes = self._probe()
         if indexes == known and read_at < self._read_at + REREAD_S:
             self._indexes = indexes
             return Pass(time.monotonic(), notes=self._notes)
         changes = self._read_verified()
         rest_s = min(REST_FACTOR * (time.monotonic() - read_at), REST_S_MAX) if "key" in changes else 0.0
-        self._require_same_history(indexes, deletes=any(one.deleted for one in changes.values()))
-        results = [(kind, one) for kind in changes for one in self._write(kind, changes[kind].items)]
-        rejected = ((kind, one.name) for kind, one in results if one.outcome == "rejected")
-        self._rejections = Counter({key: self._rejections[key] + 1 for key in rejected})
-        guards = {(item.kind, item.name) for one in changes.values() for item in one.items if restricts_calls(item)}
-        results = [(kind, one if (kind, one.name) in guards else self._settled(kind, one)) for kind, one in results]
-        results += [(kind, one) for kind in reversed(changes) for one in self._delete(kind, changes[kind].deleted)]
+        self._require_same_history(indexes, changes)
+        # Nothing refers to a token, and a new token may have the secret of a deleted one. Other deletions come last.
+        first: list[Kind] = [kind for kind in changes if kind == "token"]
+        last: list[Kind] = [kind for kind in reversed(changes) if kind != "token"]
+        results = [(kind, one) for kind in first for one in self._delete(kind, changes[kind].deleted)]
+        results += self._write_all(changes)
+        results += [(kind, one) for kind in last for one in self._delete(kind, changes[kind].deleted)]
         errors = _described(results, "rejected")
         self._notes = _described(results, "skipped", "conflict")
         if not errors:
             self._indexes, self._read_at = indexes, read_at
         written = sum(result.outcome in ("created", "updated", "deleted") for _, result in results)
         return Pass(read_at, written, errors, self._notes, rest_s)
+
+    def _probe(self) -> Indexes:
+        return {path: read_index(self._pair.consul, path, params) for path, params in self._subject.probes.items()}
 
     def _read_verified(self) -> dict[Kind, _Changes]:
         since = self._pair.last_verified()
@@ -148,26 +155,56 @@ class ObjectStream:
         except BaseException:
             self._keys.expire()  # a filtered response has the same index as a complete one
             raise
-        self._pair.require_complete(self._pair.mesh, since)
+        self._pair.require_complete(self._mesh, since)
         return changes
 
-    def _require_same_history(self, indexes: list[str], *, deletes: bool) -> None:
-        """Store Consul's highest index. Raise Refused if objects are missing from a Consul with a lower one.
+    def _require_same_history(self, indexes: Indexes, changes: Mapping[Kind, _Changes]) -> None:
+        """Raise Refused if Consul has lost data, until an operator accepts that. `indexes` are from before the read.
 
-        A deletion raises the index, so such a Consul has lost its data. Without a CA, nothing else shows that.
+        The evidence is erased once the pause is stored, so that it does not cause another pause afterwards.
         """
-        mesh, path = self._pair.mesh, f"/v1/kv/{self._index_key}"
-        stored = mesh.call("GET", path, None, {"raw": ""}, accept=(404,))
-        highest = mesh.decoded(stored, int) if stored.is_success else 0
-        index = max((int(one) for one in indexes if one.isdecimal()), default=0)
-        if index > highest:
-            self._term.require()
-            mesh.call("PUT", path, index)
-        elif index < highest and deletes:
-            raise Refused(
-                f"the index of {self._pair.consul} fell from {highest} to {index}, so it is a new or restored cluster. "
-                f"To delete from Mesh what it lacks, run `mesh kv delete {self._index_key}`"
-            )
+        record_indexes(self._mesh, self._name, indexes, self._probe())
+        for kind in changes:
+            ledger = self._ledger(kind)
+            if older := [item.name for item in changes[kind].items if ledger.is_ahead_of(item)]:
+                pause(self._mesh, f"the {kind} {older[0]} is older than its copy")
+                for name in older:
+                    ledger.record(digest(name), UNKNOWN)
+            self._save(kind)
+        require_unpaused(self._mesh)
+
+    def _write_all(self, changes: Mapping[Kind, _Changes]) -> list[tuple[Kind, Result]]:
+        """Write all kinds. The rejection of an object that restricts access stays an error."""
+        results: list[tuple[Kind, Result]] = []
+        rejected: list[Item] = []
+        unsafe: dict[str, str] = {}
+        guards = {(item.kind, item.name) for one in changes.values() for item in one.items if restricts_calls(item)}
+        for kind, (items, _, rules) in changes.items():
+            due = items
+            if rules:
+                # No login uses a rejected auth method.
+                unusable = {one.name for one in rejected if one.kind == "auth-method"}
+                usable = [one for one in rules if one.body.get("AuthMethod") not in unusable]
+                guards |= {(kind, one.name) for one in usable if may_restrict_logins(one)}
+                unsafe = unsafe_methods(usable, [one for one in rejected if one.kind in BOUND_KINDS])
+                due = self._without_first_rules(items, rules, unsafe)
+            written = self._write(kind, due)
+            names = {one.name for one in written if one.outcome == "rejected"}
+            rejected += [item for item in due if item.name in names]
+            results += [(kind, one) for one in written]
+        self._rejections = Counter({(one.kind, one.name): self._rejections[one.kind, one.name] + 1 for one in rejected})
+        results = [(kind, one if (kind, one.name) in guards else self._settled(kind, one)) for kind, one in results]
+        return results + [("auth-method", Result(name, "rejected", reason)) for name, reason in unsafe.items()]
+
+    def _without_first_rules(self, due: list[Item], rules: Iterable[Item], unsafe: Iterable[str]) -> list[Item]:
+        """Hold back the binding rules of the `unsafe` auth methods that have none in Mesh yet, so that logins fail.
+
+        A method that already has rules gets the changes, since those may restrict it.
+        """
+        ledger = self._ledger("binding-rule")
+        in_use = {one.body.get("AuthMethod") for one in rules if ledger.version(digest(one.name)) is not None}
+        held = set(unsafe) - in_use
+        return [one for one in due if one.body.get("AuthMethod") not in held]
 
     def _settled(self, kind: Kind, result: Result) -> Result:
         """Turn a lasting rejection into a note, unless an earlier version of the object stays in effect."""
@@ -182,19 +219,25 @@ class ObjectStream:
     def _adopt_imported(self, kind: Kind) -> None:
         """Move the objects of an import's receipts into the ledger, so that deletions in Consul reach them."""
         ledger = self._ledger(kind)
-        receipts = read_receipts(self._pair.consul, self._pair.mesh, kind)
+        receipts = read_receipts(self._pair.consul, self._mesh, kind)
         for receipt in receipts.values():
             for key in receipt.digests:
                 if ledger.version(key) is None:
-                    ledger.record(key, IMPORTED)
+                    ledger.record(key, UNKNOWN)
         self._save(kind)
-        for path in self._while_locked(receipts):
-            self._pair.mesh.call("DELETE", f"/v1/kv/{path}")
+        for path in receipts:
+            self._mesh.call("DELETE", f"/v1/kv/{path}")
 
     def _read(self, kind: Kind) -> _Changes:
         self._adopt_imported(kind)  # first, so that the listing is newer than the import's source
         ledger, listed = self._ledger(kind), set[int]()
+        if kind == "binding-rule":
+            rules = tuple(read_items(self._pair.consul, kind))
+            deleted = ledger.missing_from({digest(rule.name) for rule in rules})
+            return _Changes(list(filter(self._is_due, rules)), deleted, rules)
         if kind == "key":
+            if (excluded := (*self._always_excluded, *read_exclusions(self._mesh))) != self._excluded:
+                self._excluded, self._keys = excluded, KeyTree(self._pair.consul, excluded, self._is_due)
             items, listed = self._keys.read()
             return _Changes(items, ledger.missing_from(listed))
 
@@ -216,50 +259,60 @@ class ObjectStream:
     def _write(self, kind: Kind, items: list[Item]) -> list[Result]:
         ledger = self._ledger(kind)
         versions = {item.name: version_of(item) for item in items if not item.problem and not item.skip}
+        added = {name for name in versions if ledger.version(digest(name)) is None}
+        new_nodes = {name for name in added if kind == "node" and read_node(self._mesh, name) is None}
         # The record comes first. Otherwise a crash could leave a token in Mesh that no later deletion reaches.
-        for key in map(digest, versions):
-            if ledger.version(key) is None:
-                ledger.record(key, PENDING)
+        for name in added:
+            ledger.record(digest(name), PENDING)
         self._save(kind)
-        results = _sparing_locks(write_items(self._pair.mesh, kind, self._while_locked(items), overwrite=True))
-        done = {result.name for result in results if result.outcome != "rejected"}.intersection(versions)
-        for item in self._while_locked(item for item in items if item.name in done):
-            if kind == "node":
-                _align_node(self._pair.mesh, item)
-            ledger.record(digest(item.name), versions[item.name])
+        results = self._attempt(kind, items)
+        # A copy that no update can reach belongs to an object that Consul has deleted and created again.
+        outdated = [name for name, one in results.items() if one.reason.startswith(NOT_UPDATABLE) and name not in added]
+        for result in delete_items(self._mesh, kind, outdated):
+            if result.outcome == "deleted":
+                ledger.record(digest(result.name), PENDING)
+                added.add(result.name)
+        # The second attempt also finds a write that took effect although Mesh responded with an error.
+        results |= self._attempt(kind, [one for one in items if results[one.name].outcome in _NOT_WRITTEN])
+        for item in (one for one in items if one.name in versions):
+            if results[item.name].outcome not in _NOT_WRITTEN:
+                if kind == "node":
+                    _align_node(self._mesh, item)
+                ledger.record(digest(item.name), versions[item.name])
+            elif item.name in added and not (item.name in new_nodes and read_node(self._mesh, item.name)):
+                # Mesh has no part of the object, so an object of this name is Mesh's own and must not be deleted.
+                added.remove(item.name)
+                ledger.forget(digest(item.name))
         self._save(kind)
-        return results
+        return list(results.values())
+
+    def _attempt(self, kind: Kind, items: list[Item]) -> dict[str, Result]:
+        return {one.name: one for one in _sparing_locks(write_items(self._mesh, kind, items, overwrite=True))}
 
     def _delete(self, kind: Kind, deleted: set[int]) -> list[Result]:
         if not deleted:
             return []
         since = self._pair.last_verified()
-        names = [name for name in names_in(self._pair.mesh, kind) if digest(name) in deleted]
-        self._pair.require_complete(self._pair.mesh, since)
+        names = [name for name in names_in(self._mesh, kind) if digest(name) in deleted]
+        self._pair.require_complete(self._mesh, since)
         names = [name for name in names if not self._is_excluded(kind, name)]
-        results = _sparing_locks(delete_items(self._pair.mesh, kind, self._while_locked(names)))
+        results = _sparing_locks(delete_items(self._mesh, kind, names))
         for key in deleted - {digest(result.name) for result in results if result.outcome == "rejected"}:
             self._ledger(kind).forget(key)
         self._save(kind)
         return results
 
-    def _while_locked(self, values: Iterable[T]) -> Iterator[T]:
-        for value in values:
-            self._term.require()
-            yield value
-
     def _ledger(self, kind: Kind) -> Ledger:
         if kind not in self._ledgers:
-            mesh = self._pair.mesh
-            response = mesh.call("GET", f"{_LEDGER_PATH}/{kind}/", None, {"recurse": ""}, accept=(404,))
-            shards = [] if response.status_code == 404 else mesh.decoded(response, list[_Shard])
+            response = self._mesh.call("GET", f"{_LEDGER_PATH}/{kind}/", None, {"recurse": ""}, accept=(404,))
+            shards = [] if response.status_code == 404 else self._mesh.decoded(response, list[_Shard])
             self._ledgers[kind] = Ledger(shard.value or b"" for shard in shards)
         return self._ledgers[kind]
 
     def _save(self, kind: Kind) -> None:
         ledger = self._ledger(kind)
-        for number, shard in self._while_locked(ledger.unsaved().items()):
-            self._pair.mesh.call("PUT", f"{_LEDGER_PATH}/{kind}/{number}", shard)
+        for number, shard in ledger.unsaved().items():
+            self._mesh.call("PUT", f"{_LEDGER_PATH}/{kind}/{number}", shard)
             ledger.mark_saved(number)
 
 

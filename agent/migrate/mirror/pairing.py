@@ -6,9 +6,10 @@ from typing import Final
 import msgspec
 
 from agent.migrate.cluster import ApiError, Cluster
-from agent.migrate.source import Permissions, require_readable, require_same_permissions
+from agent.migrate.defaults import consul_acl_default, mesh_acl_default
+from agent.migrate.source import CONNECT_DISABLED, Permissions, require_readable, require_same_permissions
 from mesh.errors import Refused
-from mesh.migrate.consul.items import MIRROR_KEY_PREFIX
+from mesh.migrate.consul.items import MIRROR_KEY_PREFIX, Body
 
 _SOURCE_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}source"
 _ROOT_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}shared-root"
@@ -35,7 +36,7 @@ def roots_of(cluster: Cluster) -> Roots:
     try:
         return cluster.get("/v1/connect/ca/roots", Roots)
     except ApiError as error:
-        if "Connect must be enabled" in error.body:
+        if CONNECT_DISABLED in error.body:
             return Roots()
         raise
 
@@ -76,6 +77,17 @@ def sidecar_problems(consul: Cluster, mesh: Cluster) -> list[str]:
             f'`mesh migrate consul`, and set default_intention_policy = "{their_action}" on Mesh\'s servers'
         )
     return problems
+
+
+def acl_problems(consul: Cluster, mesh: Cluster) -> list[str]:
+    """Return the reasons why the two clusters would authorize an API request differently."""
+    theirs, ours = consul_acl_default(consul.get("/v1/agent/self", Body)), mesh_acl_default(mesh)
+    if theirs == ours:
+        return []
+    remedy = "set Mesh's with `mesh acl mode`"
+    if theirs == "allow":  # a client agent reports only its own configuration
+        remedy = f"check that -consul-http-addr names a server, and then {remedy}"
+    return [f"the default for requests that no ACL rule covers is {theirs} in Consul and {ours} in Mesh: {remedy}"]
 
 
 def shared_root(mesh: Cluster) -> str:

@@ -14,6 +14,7 @@ from agent.http.settings import HttpSettings
 from agent.logs.repeats import RepeatedLog
 from agent.migrate.importer import failure_text
 from agent.migrate.mirror.catalog import CatalogStream
+from agent.migrate.mirror.exclusions import store_exclusions
 from agent.migrate.mirror.lock import MirrorLock, Report, StreamReport, Term
 from agent.migrate.mirror.objects import OBJECT_STREAMS, ObjectStream
 from agent.migrate.mirror.pairing import Pair
@@ -35,8 +36,10 @@ _LOG = logging.getLogger("mesh.migrate")
 
 
 class _Progress:
-    def __init__(self) -> None:
-        self.in_step_at = time.monotonic()
+    """The state of one stream in one term. The lag continues from an `earlier` term, since only a pass ends it."""
+
+    def __init__(self, earlier: "_Progress | None") -> None:
+        self.in_step_at: float = time.monotonic() if earlier is None else earlier.in_step_at
         self.errors = ["the first pass has not finished"]
         self.notes: list[str] = []
 
@@ -45,10 +48,10 @@ class _Progress:
 
 
 class Mirror:
-    """One mirror process, named `holder` in its reports. It does not copy keys that start with one of `excluded`."""
+    """One mirror process, named `holder` in its reports. It adds the key prefixes `excluded` to the stored ones."""
 
     def __init__(self, pair: Pair, holder: str, excluded: Sequence[str]) -> None:
-        self._pair, self._holder = pair, holder
+        self._pair, self._holder, self._excluded = pair, holder, excluded
         self._lock = MirrorLock(pair.mesh)
         self._term: Term | None = None
         self._repeats = RepeatedLog(_LOG)
@@ -57,7 +60,7 @@ class Mirror:
             "catalog-to-consul": partial(CatalogStream, pair, "mesh"),
             **{name: partial(ObjectStream, pair, name, tuple(excluded)) for name in OBJECT_STREAMS},
         }
-        self._progress = {name: _Progress() for name in self._streams}
+        self._progress: dict[str, _Progress] = {}
         self._metrics = Metrics(time.time)
         self._metrics.gauge("mesh.mirror.active", lambda: float(self._is_active()))
         for name in self._streams:
@@ -65,6 +68,7 @@ class Mirror:
 
     async def run(self, metrics_address: tuple[str, int] | None) -> None:
         """Mirror until cancelled. Raise ConfigError if the address for /metrics is in use."""
+        await _in_thread(partial(store_exclusions, self._pair.mesh, self._excluded))
         try:
             async with trio.open_nursery() as nursery:
                 if metrics_address is not None:
@@ -93,8 +97,8 @@ class Mirror:
                     _LOG.info("another process has the lock; waiting to take over")
                 elif term is not None and term is not self._term:
                     _LOG.info("acquired the lock; mirroring %s and %s", self._pair.consul, self._pair.mesh)
+                    self._progress = self._new_progress()
                     for name, create in self._streams.items():
-                        self._progress[name] = _Progress()
                         nursery.start_soon(self._follow, name, create(term), term, self._progress[name])
                 self._term, is_waiting = term, term is None
             await trio.sleep(HEARTBEAT_S)
@@ -122,6 +126,9 @@ class Mirror:
             await trio.sleep(max(pause_s, RETRY_S if progress.errors else PAUSE_S))
         self._repeats.warning("lost", "lost the lock, and stopped mirroring")
 
+    def _new_progress(self) -> dict[str, _Progress]:
+        return {name: _Progress(self._progress.get(name)) for name in self._streams}
+
     def _is_active(self) -> bool:
         return self._term is not None and self._term.is_current
 
@@ -130,7 +137,7 @@ class Mirror:
 
     def _report(self) -> Report:
         # A standby's report becomes visible when it takes over, and must not show the results of an earlier term.
-        progress = self._progress if self._term is not None else dict.fromkeys(self._streams, _Progress())
+        progress = self._progress if self._term is not None else self._new_progress()
         streams = {
             name: StreamReport(one.lag_s(), _first(one.errors), _first(one.notes)) for name, one in progress.items()
         }

@@ -9,7 +9,7 @@ from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.catalog import read_catalog
 from agent.migrate.mirror.lock import SESSION_TTL_S, Report, read_lock
 from agent.migrate.mirror.objects import names_in
-from agent.migrate.mirror.pairing import require_product, roots_of, sidecar_problems
+from agent.migrate.mirror.pairing import acl_problems, require_product, roots_of, sidecar_problems
 from mesh.errors import Refused
 from mesh.migrate.consul.catalog_mirror import copy_name
 from mesh.migrate.consul.items import KINDS, MIRROR_KEY_PREFIX, shown_name
@@ -67,7 +67,7 @@ def _status(consul: Cluster, mesh: Cluster, node: str) -> Status:
     names = {fold(name) for name in (node, copy_name(node, "consul"), copy_name(node, "mesh"))}
     if node and not any(fold(one.node) in names for one in (*theirs, *ours)):
         raise Refused(f"neither cluster has the node {node}; check -node")
-    problems = _mirror_problems(report)
+    problems = _mirror_problems(report) + acl_problems(consul, mesh)
     if with_sidecars:
         problems += sidecar_problems(consul, mesh)
     stale = stale_copies(theirs, ours, with_sidecars=with_sidecars, node=node)

@@ -16,7 +16,7 @@ from mesh.migrate.consul.items import ACL_KINDS, Item, Kind
 
 SHARDS: Final = 64  # with 512 KiB for each value, that is two million objects of a kind
 PENDING: Final = 0  # the version of an object whose write may or may not have happened
-IMPORTED: Final = 2**64 - 1  # the version of an object that an import has written
+UNKNOWN: Final = 2**64 - 1  # the version of an object that was copied by an import, or before a restore of Consul
 INDEXED_KINDS: Final[tuple[Kind, ...]] = (*ACL_KINDS, "key")
 """The kinds whose ModifyIndex shows every change. An object of another kind can be made of several of Consul's rows."""
 
@@ -53,6 +53,11 @@ class Ledger:
     def version(self, key: int) -> int | None:
         """Return the version that was copied, or None for an object that the mirror has not copied."""
         return self._shards[key % SHARDS].get(key)
+
+    def is_ahead_of(self, item: Item) -> bool:
+        """Return whether a later version than Consul's was copied, which shows that Consul has lost data."""
+        version = self.version(digest(item.name))
+        return item.kind in INDEXED_KINDS and version is not None and item.index < version < UNKNOWN
 
     def record(self, key: int, version: int) -> None:
         """Note that Mesh has this version of an object."""

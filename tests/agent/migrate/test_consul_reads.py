@@ -4,7 +4,7 @@ import httpx
 import pytest
 
 from agent.migrate.cluster import ApiError, Cluster
-from agent.migrate.source import read_entries, read_items, require_readable, require_same_permissions
+from agent.migrate.source import read_entries, read_index, read_items, require_readable, require_same_permissions
 from mesh.errors import PermissionDenied
 from mesh.model.acl import GLOBAL_MANAGEMENT
 
@@ -52,6 +52,16 @@ def test_an_error_that_mentions_enterprise_is_an_empty_list_only_for_its_own_kin
     assert not list(read_entries(cluster, "sameness-group"))
     with pytest.raises(ApiError):
         list(read_entries(cluster, "service-intentions"))
+
+
+def test_a_consul_without_a_service_mesh_has_no_intentions():
+    def respond(request):
+        if request.url.path == "/v1/connect/intentions":
+            return httpx.Response(500, text="Connect must be enabled in order to use this endpoint")
+        return httpx.Response(200, json=[])
+
+    assert not list(read_entries(consul(respond), "service-intentions"))
+    assert read_index(consul(respond), "/v1/connect/intentions", {}) == 0
 
 
 def test_an_error_shows_neither_a_password_nor_the_id_of_a_query():

@@ -1,0 +1,61 @@
+"""The pairing of two clusters, the status command's problems, and a running mirror's report."""
+
+import pytest
+import trio
+
+from agent.migrate.mirror.exclusions import read_exclusions
+from agent.migrate.mirror.lock import read_lock
+from agent.migrate.mirror.pairing import Pair
+from agent.migrate.mirror.runner import Mirror
+from agent.migrate.mirror.status import wait_for_status
+from mesh.errors import Refused
+from tests.support.processes import wait_until
+
+
+def test_a_second_consul_cluster_is_rejected(world):
+    world.fake.datacenter = "dc2"
+    with pytest.raises(Refused, match="Mesh mirrors the Consul cluster `dc1`"):
+        Pair(world.consul, world.mesh, with_sidecars=False)
+
+
+def test_status_compares_the_acl_mode_and_default_policy(world):
+    for theirs, mode, default, expected in (
+        ("deny", "deny", "deny", None),
+        ("deny", "deny", "allow", "is deny in Consul and allow in Mesh"),
+        ("deny", "warn", "deny", "is deny in Consul and allow in Mesh"),
+        ("allow", "deny", "deny", "is allow in Consul and deny in Mesh"),
+        ("allow", "warn", "deny", None),
+    ):
+        world.fake.default_policy = theirs
+        world.mesh.call("PUT", "/v1/acl/mode", {"Mode": mode, "DefaultPolicy": default})
+        status = wait_for_status(world.consul, world.mesh, node="", wait_s=0)
+        assert [expected in one for one in status.problems if "ACL rule" in one] == ([True] if expected else [])
+
+
+async def test_the_lag_rises_during_a_failure_and_across_terms(world, monkeypatch):
+    monkeypatch.setattr("agent.migrate.mirror.runner.HEARTBEAT_S", 0.01)
+    world.lock.release()
+    world.fake.is_down = True
+    lags = []
+
+    def lag_has_risen():
+        report = read_lock(world.mesh)
+        if report is None or "No cluster leader" not in str(report.streams["kv"].errors):
+            return False
+        lags.append(report.streams["kv"].lag_seconds)
+        return len(set(lags)) > 5
+
+    def watch():
+        wait_until(lag_has_risen)
+        (session,) = world.read("/v1/session/list")
+        steps = [{"KV": {"Verb": "unlock", "Key": "mesh-migrate/lock", "Session": session["ID"]}}]
+        steps.append({"Session": {"Verb": "delete", "Session": {"ID": session["ID"]}}})
+        world.mesh.call("PUT", "/v1/txn", steps)
+        wait_until(lag_has_risen)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(Mirror(world.pair, "test", ["vault/"]).run, None)
+        await trio.to_thread.run_sync(watch)
+        nursery.cancel_scope.cancel()
+    assert lags == sorted(lags)
+    assert read_exclusions(world.mesh) == ["vault/"]
