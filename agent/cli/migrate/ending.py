@@ -17,7 +17,13 @@ def finish(*, force: bool, consul_http_addr: str | None, **_: object) -> None:
 
     Stop the mirror first. No host can move back afterwards.
     """
-    from agent.migrate.mirror.ending import remove_copies, remove_records, require_unused, rotate_shared_root
+    from agent.migrate.mirror.ending import (
+        has_supplied_key,
+        remove_copies,
+        remove_records,
+        require_unused,
+        rotate_shared_root,
+    )
     from mesh.errors import MeshError
 
     consul, mesh = None if force and not consul_http_addr else connect_consul(), connect_mesh()
@@ -27,11 +33,18 @@ def finish(*, force: bool, consul_http_addr: str | None, **_: object) -> None:
         click.echo(f"Removed {counted(remove_copies(consul, mesh, process_name()), 'mirrored node')}.")
         root_id = rotate_shared_root(consul, mesh)
         remove_records(mesh)
+        may_be_shared = has_supplied_key(mesh)
     except MeshError as error:
         raise click.ClickException(str(error)) from error
     if root_id:
         click.echo(f"Mesh has the new root {root_id}.")
         click.echo("Consul's root stays trusted for two leaf lifetimes. Delete the files and snapshots with its key.")
+    elif may_be_shared:
+        raise click.ClickException(
+            "the root was not rotated, and its key was supplied to Mesh. Unless Consul never had that key, remove "
+            "PrivateKey and RootCert from the output of `mesh connect ca get-config`, and pass it to `set-config`. "
+            "All other steps are complete"
+        )
     else:
         click.echo("Mesh does not sign with Consul's root, so the root was not rotated.")
 

@@ -66,7 +66,7 @@ def remove_records(mesh: Cluster) -> None:
 
 
 def rotate_shared_root(consul: Cluster | None, mesh: Cluster) -> str:
-    """Replace the root whose key Consul has, and return the new root's ID. Return "" if Mesh already has its own."""
+    """Replace the root whose key Consul has, and return the new root's ID. Return "" for any other root."""
     shared = {shared_root(mesh), roots_of(consul).active_root_id if consul else ""}
     if roots_of(mesh).active_root_id not in shared - {""}:
         return ""
@@ -74,3 +74,8 @@ def rotate_shared_root(consul: Cluster | None, mesh: Cluster) -> str:
     own = {name: value for name, value in config["Config"].items() if name not in ("PrivateKey", "RootCert")}
     mesh.call("PUT", "/v1/connect/ca/configuration", {"Provider": config["Provider"], "Config": own})
     return roots_of(mesh).active_root_id
+
+
+def has_supplied_key(mesh: Cluster) -> bool:
+    """Return whether Mesh signs with a key that it did not generate, as after `mesh migrate ca`."""
+    return bool(mesh.get("/v1/connect/ca/configuration", dict[str, Any])["Config"].get("PrivateKey"))
