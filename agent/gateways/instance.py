@@ -46,10 +46,9 @@ class GatewayInstance:
         self._source = source
         self._rendering = host.rendering
         self._supervisor = supervisor
-        self._is_stored = is_stored or plane.was_external
+        self._is_stored = is_stored or host.external.owners.was_served(registration.service.service_id)
         self._plane = plane
         self._external = host.external
-        self._may_serve = plane.was_external  # Envoy serves without a stream, but not before its first one
         self._delivery = Delivery(plane, host.tracing, host.rng)
         self._isolation = Isolation(host.state.tenants, host.acls_enforced)
         self._confined: set[str] = set()  # the proxy IDs that `_isolation` knows
@@ -163,7 +162,7 @@ class GatewayInstance:
         proxy_id = self.registration.service.service_id
         warnings = (*rejected, *self._external.problems(proxy_id), *wanted.warnings)
         report = serving(wanted._replace(warnings=warnings), open_sockets, closed)
-        self._may_serve |= self._external.status(proxy_id).streams > 0
-        if self.registration.is_external and not self._may_serve:
+        # Envoy serves without a stream, but not before its first one.
+        if self.registration.is_external and not self._external.owners.was_served(proxy_id):
             return Report("critical", report.problems)
         return report._replace(confirmations=tuple(filter(None, map(confirmation, delivery.accepted.values()))))

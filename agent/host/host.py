@@ -301,7 +301,7 @@ class Host:
         # Parse in a thread: thousands of definitions would block the event loop for most of a second.
         services = await trio.to_thread.run_sync(configured_services, config.services)
         checks = await trio.to_thread.run_sync(configured_checks, config.checks)
-        wanted_services = {service.service.service_id for service in services}
+        wanted_services = {part.service.service_id for one in services for part in (one, one.sidecar) if part}
         wanted_checks = {check.check_id for check in (*checks, *(one for each in services for one in each.checks))}
         try:
             for service in services:

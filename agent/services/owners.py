@@ -2,11 +2,14 @@
 
 A takeover is stored apart from the registration. It therefore also applies to services from configuration files, and
 survives a reload or a repeated registration. It ends when the proxy is deregistered.
+
+The agent also stores which external proxies have had an Envoy, because that keeps serving while the agent restarts.
 """
 
 import logging
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 import trio
@@ -18,11 +21,12 @@ from mesh.acl.rights import Rights
 from mesh.acl.tenants import owner_of
 from mesh.errors import InvalidRequest, PermissionDenied, StorageFailed
 from mesh.model.catalog import SIDECAR_KIND, Service
-from mesh.model.owners import OWNER, Owner, registered_owner
+from mesh.model.owners import OWNER, Owner, is_pinned_by_nomad_job, registered_owner
 from mesh.names import fold
 
 _LOG = logging.getLogger("mesh.local_state")
 
+T = TypeVar("T")
 _Takeovers = dict[str, tuple[str, str]]  # by folded proxy ID: the service and the kind of the proxy that was taken over
 
 
@@ -38,9 +42,11 @@ class ProxyOwners:
         self._state = state
         self._files = LocalFiles(data_dir)
         self._path = (data_dir or Path()) / "takeovers.json"
+        self._served_path = self._path.with_name("served-proxies.json")
         self._is_stored = data_dir is not None
         self._takeovers: _Takeovers = {}
         self._external: set[str] = set()  # folded IDs
+        self._served: set[str] = set()  # those of them that have had an Envoy
         self._changed = state.track()
         self._subscribers = Subscribers[[Service]]()
         self._unsaved = trio.Event()
@@ -51,25 +57,40 @@ class ProxyOwners:
         """Return whether the proxy is registered, and an external process runs it."""
         return fold(proxy_id) in self._external
 
+    def was_served(self, proxy_id: str) -> bool:
+        """Return whether an Envoy has connected for the proxy since it became external."""
+        return fold(proxy_id) in self._served
+
+    def mark_served(self, proxy_id: str) -> None:
+        """Record that an Envoy is connected for a proxy."""
+        if self.is_external(proxy_id) and not self.was_served(proxy_id):
+            self._served.add(fold(proxy_id))
+            self._unsaved.set()
+
     def subscribe(self, callback: Callable[[Service], None]) -> Callable[[], None]:
         """Register a callback for each proxy whose owner changes. Return a function that removes it."""
         return self._subscribers.add(callback)
 
     async def restore(self) -> None:
         """Load the stored takeovers, once all services are registered. Raises StorageFailed."""
-        try:
-            if self._is_stored:
-                self._takeovers = msgspec.json.decode(await trio.Path(self._path).read_bytes(), type=_Takeovers)
-        except FileNotFoundError:
-            pass
-        except OSError as error:
-            raise StorageFailed(f"{self._path}: cannot read the owners of the proxies: {error.strerror}") from error
-        except (msgspec.DecodeError, ValueError) as error:
-            _LOG.error("the file %s is invalid, so the workers run the proxies that it lists: %s", self._path, error)
+        self._takeovers = await self._load(self._path, _Takeovers, "the workers run the proxies that it lists") or {}
         self._update(*self._takeovers)
+        served = await self._load(self._served_path, set[str], "gateways are critical until their Envoy reconnects")
+        self._served = (served or set()) & self._external
         self.restored = tuple(one for one in self._state.services() if self.is_external(one.service_id))
         for service in self.restored:
             _LOG.info("the proxy %s is external: it needs an Envoy, and the workers do not run it", service.service_id)
+
+    async def _load(self, path: Path, kind: type[T], if_invalid: str) -> T | None:
+        try:
+            return msgspec.json.decode(await trio.Path(path).read_bytes(), type=kind) if self._is_stored else None
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise StorageFailed(f"{path}: cannot read the owners of the proxies: {error.strerror}") from error
+        except (msgspec.DecodeError, ValueError) as error:
+            _LOG.error("the file %s is invalid, so %s: %s", path, if_invalid, error)
+            return None
 
     async def assign(self, proxy_id: str, owner: Owner, rights: Rights, token: str) -> bool:
         """Take a proxy over from the workers, or give it back. `token` is the secret of the caller's ACL token.
@@ -89,6 +110,10 @@ class ProxyOwners:
                 raise InvalidRequest(
                     f"the proxy {proxy_id} is external by its registration; for the built-in proxy, register it again "
                     f'with Proxy.Config.{OWNER} = "worker"'
+                )
+            if owner == "external" and is_pinned_by_nomad_job(service):
+                raise InvalidRequest(
+                    f'the job of the proxy {proxy_id} sets {OWNER} = "worker"; remove that to run Envoy'
                 )
             key, taken = fold(proxy_id), {}
             if owner == "external":
@@ -122,6 +147,9 @@ class ProxyOwners:
                 del self._takeovers[key]
                 self._unsaved.set()
             is_external = service is not None and (key in self._takeovers or registered_owner(service) == "external")
+            if not is_external and key in self._served:
+                self._served.remove(key)
+                self._unsaved.set()
             if is_external != (key in self._external):
                 self._external ^= {key}
                 if service is not None:
@@ -131,11 +159,14 @@ class ProxyOwners:
         await self._files.apply([FileChange(self._path, msgspec.json.encode(takeovers) if takeovers else None)])
 
     async def run(self) -> None:
-        """Remove the takeovers of deregistered proxies from the disk, until cancelled. Raises StorageFailed."""
+        """Store the changes that no request waits for, until cancelled. Raises StorageFailed."""
         while True:
             await self._unsaved.wait()
             async with self._lock:
-                saved = dict(self._takeovers)
-                await self._save(saved)
-                if saved == self._takeovers:
+                takeovers, served = dict(self._takeovers), set(self._served)
+                await self._save(takeovers)
+                await self._files.apply(
+                    [FileChange(self._served_path, msgspec.json.encode(served) if served else None)]
+                )
+                if (takeovers, served) == (self._takeovers, self._served):
                     self._unsaved = trio.Event()

@@ -138,7 +138,9 @@ class Delivery:
 
         Raise Unreachable if the data plane does not respond.
         """
-        current = {proxy_id: config for proxy_id, config in self.accepted.items() if proxy_id in wanted}
+        # Only Envoy has accepted a proxy that is being given back.
+        kept_ids = wanted.keys() - (self._data_plane.given_back if isinstance(self._data_plane, DividedPlane) else ())
+        current = {proxy_id: config for proxy_id, config in self.accepted.items() if proxy_id in kept_ids}
         if current != self.accepted or not self._is_current:
             try:
                 await self._configure(current)

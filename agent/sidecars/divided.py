@@ -49,12 +49,8 @@ class DividedPlane:
 
     @property
     def fresh(self) -> bool:
-        return self._workers.fresh and not self.was_external
-
-    @property
-    def was_external(self) -> bool:
-        """True if an Envoy may be serving the configuration of an earlier agent."""
-        return any(map(self._serves, self._external.owners.restored))
+        """False if a worker or an Envoy may be serving the configuration of an earlier agent."""
+        return self._workers.fresh and not any(map(self._serves, self._external.owners.restored))
 
     def listens(self, port: int) -> bool:
         return self._workers.listens(port)
@@ -77,6 +73,11 @@ class DividedPlane:
     def published(self, proxy_id: str) -> SidecarConfig | None:
         """Return the configuration that this data plane has given the xDS server for a proxy, if any."""
         return self._published[proxy_id].sidecar if proxy_id in self._published else None
+
+    @property
+    def given_back(self) -> set[str]:
+        """The IDs of the proxies that the xDS server still has, although the workers now own them."""
+        return {one for one in self._published if not self._is_external(one)}
 
     def publish(self, config: WorkerConfig) -> None:
         """Pass the external proxies of `config` to the xDS server, without waiting for the workers.
@@ -101,7 +102,7 @@ class DividedPlane:
     async def configure(self, config: WorkerConfig) -> Mapping[ListenerKey, str]:
         """Configure the workers with their proxies of `config`, and then complete the changes of owners."""
         own = tuple(filter(self._is_for_workers, config.sidecars))
-        given_back = [one for one in self._published if not self._is_external(one)]
+        given_back = self.given_back
         self._held |= {sidecar.proxy_id for sidecar in own}
         taken: Mapping[ListenerKey, str] = {}
         try:

@@ -88,6 +88,8 @@ class ExternalProxies:
 
     def set_status(self, proxy_id: str, status: ExternalStatus) -> None:
         """Record the state of a proxy's streams, and notify the subscribers if it has changed."""
+        if status.streams:
+            self.owners.mark_served(proxy_id)
         former = self._statuses.pop(proxy_id, ExternalStatus())
         if status != ExternalStatus():
             self._statuses[proxy_id] = status

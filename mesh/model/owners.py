@@ -46,6 +46,11 @@ def is_run_by_nomad(service: Service) -> bool:
     return _is_from_nomad(service) and registered_owner(service) == "external"
 
 
+def is_pinned_by_nomad_job(service: Service) -> bool:
+    """Return whether a Nomad job asks for the workers. Its ports are then the host's, and Envoy must not take over."""
+    return _is_from_nomad(service) and registered_owner(service) == "worker"
+
+
 def socket_namespace(service: Service) -> str:
     """Return the name of the network namespace in which a proxy listens, or "" for that of the agent.
 

@@ -262,7 +262,8 @@ async def test_a_reload_takes_over_what_needs_no_restart(tmp_path, nursery):
     file = tmp_path / "more.json"
     told = tmp_path / "told"
     watch = {"type": "agent_service", "service_id": "new", "args": ["tee", str(told)]}
-    file.write_text(json.dumps({"log_level": "warn", "service": {"name": "old", "port": 1}}))
+    meshed = {"name": "new", "port": 1, "connect": {"sidecar_service": {"proxy": {"config": {"owner": "external"}}}}}
+    file.write_text(json.dumps({"log_level": "warn", "services": [{"name": "old", "port": 1}, meshed]}))
     agent = AgentProcess("n1", tmp_path, "-dev", f"-config-file={file}")
     try:
         agent.start()

@@ -26,6 +26,7 @@ from agent.raft.leadership import Leadership
 from agent.telemetry import Metrics
 from mesh.model.command import KvDelete, KvSet, RestoreChunk, RestoreEnd
 from mesh.raft.peer import LeadershipChanged
+from tests.support.blocked_tasks import all_blocked
 from tests.support.clusters import until, world
 
 START_S = datetime(2026, 3, 1, tzinfo=UTC).timestamp()
@@ -66,10 +67,7 @@ class Server:
 
     async def wait(self, seconds: float) -> None:
         self._clock.jump(seconds)
-        await trio.testing.wait_all_tasks_blocked()
-        while trio.testing.active_thread_count():
-            await trio.testing.wait_all_threads_completed()
-            await trio.testing.wait_all_tasks_blocked()
+        await all_blocked()
 
     @asynccontextmanager
     async def running(self, *, leads: bool = True) -> AsyncIterator["Server"]:

@@ -10,7 +10,7 @@ from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
 from agent.sidecars import HostFacts, SidecarManager, Tracing
 from agent.sidecars.divided import DividedPlane
-from agent.sidecars.external_proxies import ExternalProxies
+from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS
 from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
@@ -20,6 +20,7 @@ from mesh.model.intention import Intention
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.traffic.not_followed import not_followed
 from tests.support.acl_states import rights
+from tests.support.blocked_tasks import all_blocked
 from tests.support.certificates import NOW_S
 from tests.support.managed_sidecars import Worker, settle
 from tests.support.state_backend import StateBackend, WallClock
@@ -246,8 +247,9 @@ async def test_a_proxy_that_is_taken_over_reaches_envoy_only_after_the_workers_h
     assert agent.worker.attempts == 2  # workers without proxies are not waited for again
 
 
-async def test_a_hung_worker_does_not_delay_envoy_and_gets_the_changes_afterwards(autojump_clock, nursery):
-    agent, clock = await started(None, meshed(Port=80, **NOMAD), meshed("api", Port=81)), WallClock(NOW_S)
+async def managed(agent, nursery):
+    """Run a sidecar manager for the agent, and return its backend."""
+    clock = WallClock(NOW_S)
     backend = StateBackend(clock)
     await backend.authority.ensure_root()
     leaves = LeafManager(backend=backend, runtime=clock, datacenter="dc1", data_dir=None)
@@ -264,6 +266,46 @@ async def test_a_hung_worker_does_not_delay_envoy_and_gets_the_changes_afterward
     await nursery.start(leaves.run)
     await nursery.start(manager.run)
     await settle(1)
+    return backend
+
+
+async def test_a_rejected_release_does_not_remove_other_sidecars_from_the_workers(autojump_clock, nursery):
+    agent = await started(None, meshed("api", Port=80), meshed("db", Port=81), meshed(Port=82))
+    await agent.assign("external")
+    await managed(agent, nursery)
+    agent.worker.refuses = lambda config: "no" * any(one.proxy_id == WEB for one in config.sidecars)
+    before = len(agent.worker.configs)
+    await agent.assign("worker")
+    await settle(1)
+    assert {len(one.sidecars) for one in agent.worker.configs[before:]} == {2}
+    assert not agent.external.ids  # it would otherwise serve with rules that are never updated
+
+
+async def test_nomad_cannot_start_envoy_for_a_job_that_asks_for_the_workers():
+    agent = await started(None, meshed(config={"owner": "worker"}, **NOMAD))
+    with pytest.raises(InvalidRequest, match='sets owner = "worker"'):
+        await agent.assign("external")
+
+
+async def test_an_agent_knows_after_a_restart_whether_a_proxy_has_had_an_envoy(tmp_path, nursery):
+    async def was_served_after_a_restart():
+        await all_blocked()
+        return (await started(tmp_path, external)).owners.was_served(WEB)
+
+    agent = await started(tmp_path, external := meshed(config={"owner": "external"}))
+    nursery.start_soon(agent.owners.run)
+    assert not await was_served_after_a_restart()
+    agent.external.set_status(WEB, ExternalStatus(streams=1))
+    agent.external.set_status(WEB, ExternalStatus())
+    assert await was_served_after_a_restart()
+    await agent.state.remove_service("web")
+    await agent.state.add_service(external, source="config")
+    assert not await was_served_after_a_restart()
+
+
+async def test_a_hung_worker_does_not_delay_envoy_and_gets_the_changes_afterwards(autojump_clock, nursery):
+    agent = await started(None, meshed(Port=80, **NOMAD), meshed("api", Port=81))
+    backend = await managed(agent, nursery)
 
     def denied(sidecar):
         return {rule.source for rule in sidecar.inbound.intentions if rule.action == "deny"}

@@ -36,6 +36,7 @@ from mesh.model.command import AclModeSet, AclSet
 from mesh.proxy.sidecar_config import InboundListener, OriginatedTls, OutboundListener, TargetConfig, WorkerConfig
 from mesh.traffic.credentials import Credential, CredentialRef
 from tests.support.acl_states import store_with
+from tests.support.blocked_tasks import all_blocked
 from tests.support.secrets import CHAIN, KEY_PEM
 from tests.support.workers import Authority
 
@@ -43,13 +44,6 @@ CA = Authority()
 PROXY_ID, TOKEN, WIDE_TOKEN = "pay-sidecar-proxy", "of-pay", "of-all"
 DELTA = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
 INBOUND = InboundListener("127.0.0.1", 21000, "127.0.0.1", 8080, "tcp", ())
-
-
-async def settle():
-    await trio.testing.wait_all_tasks_blocked()
-    while trio.testing.active_thread_count():
-        await trio.testing.wait_all_threads_completed()
-        await trio.testing.wait_all_tasks_blocked()
 
 
 class Stream:
@@ -77,12 +71,12 @@ class Stream:
 
         await set_window(0)
         await self.send(request)
-        await settle()
+        await all_blocked()
         return partial(set_window, 65535)
 
     async def receive(self):
         """Return the responses that the server has sent, and the error that ended the stream or ""."""
-        await settle()
+        await all_blocked()
         events = self._client.receive_data(bytes(await self.transport.receive_some()))
         messages = (one.data[5:] for one in events if isinstance(one, h2.events.DataReceived))
         trailers = (dict(one.headers) for one in events if isinstance(one, h2.events.TrailersReceived))
