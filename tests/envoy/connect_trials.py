@@ -169,6 +169,10 @@ def test_a_gateway_is_taken_over_and_given_back(mesh):
     )
     assert not listens(address, 8081)
     assert mesh.wait_output("no Envoy is connected")["Status"] == "critical"
+    assert mesh.agent.stop() == 0
+    mesh.agent.start()
+    mesh.agent.wait_ready()
+    assert mesh.wait_output("no Envoy is connected")["Status"] == "critical"
     mesh.command("connect", "envoy", "-gateway=ingress", "-release")
     mesh.wait(8081, host="api.example")
 

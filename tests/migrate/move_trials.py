@@ -324,3 +324,10 @@ def test_finish_rotates_the_root_and_old_tokens_work_without_consul(move):
     assert agent.request("PUT", "/v1/kv/other", b"x", token=token)[0] == 403
     assert fetch(agent.address, UPSTREAM_PORT).endswith(":mesh")
     assert "Traceback" not in move.logs()
+
+
+def test_finish_without_consul_does_not_vouch_for_a_supplied_key(move):
+    given = json.loads(move.ca_file.read_text())["connect"]["ca_config"]
+    config = {"PrivateKey": given["private_key"], "RootCert": given["root_cert"]}
+    move.mesh.write("/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
+    assert "its key was supplied to Mesh" in move.run("finish", "-force", status=1, with_consul=False)
