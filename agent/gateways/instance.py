@@ -162,6 +162,8 @@ class GatewayInstance:
         proxy_id = self.registration.service.service_id
         warnings = (*rejected, *self._external.problems(proxy_id), *wanted.warnings)
         report = serving(wanted._replace(warnings=warnings), open_sockets, closed)
+        if self._external.status(proxy_id).streams:  # a stream can outlast a deregistration, which clears the mark
+            self._external.owners.mark_served(proxy_id)
         # Envoy serves without a stream, but not before its first one.
         if self.registration.is_external and not self._external.owners.was_served(proxy_id):
             return Report("critical", report.problems)

@@ -180,8 +180,12 @@ def test_a_gateway_is_taken_over_and_given_back(mesh):
 def test_a_gateway_that_the_command_registers_gets_no_workers(mesh, folder):
     address = loopback_address()
     flags = f"-address={address}:8443", "-wan-address=203.0.113.7", f"-admin-bind={address}:{ADMIN}"
-    with envoy(mesh, folder, "-gateway=mesh", "-register", f"-grpc-addr={mesh.agent.address}:8502", *flags):
+    flags += "-gateway=mesh", "-register", f"-grpc-addr={mesh.agent.address}:8502"
+    with envoy(mesh, folder, *flags):
         wait_until(lambda: status(mesh, "mesh-gateway") == ("external", True), why=(folder / "envoy.log").read_text)
+        mesh.command("services", "deregister", "-id=mesh-gateway")  # the stream stays open while the gateway drains
+        mesh.command("connect", "envoy", "-bootstrap", *flags)
+        wait_until(lambda: mesh.check("mesh-gateway").get("Status") == "passing", why=mesh.agent.log.read_text)
     registered = json.loads(mesh.agent.get("/v1/agent/service/mesh-gateway"))
     assert registered["TaggedAddresses"]["wan"] == {"Address": "203.0.113.7", "Port": 8443}
     assert "mesh-gateway" not in mesh.agent.get("/v1/agent/proxy/workers").decode()

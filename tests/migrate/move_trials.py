@@ -292,7 +292,7 @@ def test_nothing_is_deleted_after_a_restore_of_consul_until_that_is_accepted(mov
     move.consul.write("/v1/kv/wake", "y")
 
     def stored_index() -> int:
-        return max(move.mesh.read("/v1/kv/mesh-migrate/index/kv?raw").values())
+        return max(move.mesh.read("/v1/kv/mesh-migrate/indexes/kv?raw").values())
 
     move.wait(lambda: stored_index() >= move.consul.read("/v1/kv/wake")[0]["ModifyIndex"])
     assert move.has_key("lost")

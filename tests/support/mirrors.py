@@ -44,6 +44,7 @@ class FakeConsul:
         self.tables = defaultdict(dict)
         self.indexes = {}
         self.datacenter, self.default_policy, self.is_down = "dc1", "deny", False
+        self.has_connect = True
         self.before_read = lambda path: None
         self._raft_index = 10
 
@@ -67,6 +68,8 @@ class FakeConsul:
     def respond(self, request: httpx.Request) -> httpx.Response:
         if self.is_down:
             return httpx.Response(500, text="No cluster leader")
+        if not self.has_connect and request.url.path == _LISTS["intention"]:
+            return httpx.Response(500, text="Connect must be enabled in order to use this endpoint")
         self.before_read(request.url.path)
         table, body = self._read(request.url.path, request.url.params)
         headers = {"X-Consul-Index": str(self.indexes.get(table, 1))}

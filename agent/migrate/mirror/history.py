@@ -12,6 +12,7 @@ from mesh.errors import Refused
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX
 
 PAUSE_KEY: Final = f"{MIRROR_KEY_PREFIX}paused"
+INTENTIONS_PATH: Final = "/v1/connect/intentions"
 
 Indexes = Mapping[str, int]
 """The index of Consul's response for each of some paths."""
@@ -35,9 +36,12 @@ def require_unpaused(mesh: Cluster) -> None:
 
 def record_indexes(mesh: Cluster, stream: str, before: Indexes, after: Indexes) -> None:
     """Store a stream's indexes from `after` a read. Pause first if one fell, `before` that read or during it."""
-    key = f"/v1/kv/{MIRROR_KEY_PREFIX}index/{stream}"
+    key = f"/v1/kv/{MIRROR_KEY_PREFIX}indexes/{stream}"
     response = mesh.call("GET", key, None, {"raw": ""}, accept=(404,))
     stored = mesh.decoded(response, dict[str, int]) if response.is_success else {}
+    # Newer versions have no index for intentions while the service mesh is off, although they have lost nothing.
+    known = {INTENTIONS_PATH: stored.get(INTENTIONS_PATH, 0)}
+    before, after = ({path: index or known.get(path, 0) for path, index in one.items()} for one in (before, after))
     for old, new in ((stored, before), (before, after)):
         for path, index in new.items():
             if index < old.get(path, 0):

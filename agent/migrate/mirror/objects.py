@@ -15,7 +15,7 @@ import msgspec
 from agent.api.acl.imports import NOT_UPDATABLE
 from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.exclusions import read_exclusions
-from agent.migrate.mirror.history import Indexes, pause, record_indexes, require_unpaused
+from agent.migrate.mirror.history import INTENTIONS_PATH, Indexes, pause, record_indexes, require_unpaused
 from agent.migrate.mirror.key_tree import KeyTree
 from agent.migrate.mirror.lock import Term
 from agent.migrate.mirror.pairing import Pair
@@ -60,7 +60,7 @@ OBJECT_STREAMS: Final = {
         ("entry", "query"),
         {
             "/v1/config/proxy-defaults": {},
-            "/v1/connect/intentions": {},
+            INTENTIONS_PATH: {},
             "/v1/query": {},
         },
     ),
@@ -208,7 +208,9 @@ class ObjectStream:
 
     def _settled(self, kind: Kind, result: Result) -> Result:
         """Turn a lasting rejection into a note, unless an earlier version of the object stays in effect."""
-        is_outdated = self._ledger(kind).version(digest(result.name)) not in (None, PENDING)
+        version = self._ledger(kind).version(digest(result.name))
+        # After an interrupted write, an object that no update can reach may be an earlier copy.
+        is_outdated = version is not None and (version != PENDING or result.reason.startswith(NOT_UPDATABLE))
         if self._rejections[kind, result.name] < ATTEMPTS or is_outdated:
             return result
         return result._replace(outcome="skipped")
@@ -267,7 +269,8 @@ class ObjectStream:
         self._save(kind)
         results = self._attempt(kind, items)
         # A copy that no update can reach belongs to an object that Consul has deleted and created again.
-        outdated = [name for name, one in results.items() if one.reason.startswith(NOT_UPDATABLE) and name not in added]
+        stuck = (name for name, one in results.items() if one.reason.startswith(NOT_UPDATABLE))
+        outdated = [name for name in stuck if ledger.version(digest(name)) not in (None, PENDING)]
         for result in delete_items(self._mesh, kind, outdated):
             if result.outcome == "deleted":
                 ledger.record(digest(result.name), PENDING)

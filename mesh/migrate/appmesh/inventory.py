@@ -74,13 +74,16 @@ class Inventory:
         self._by_object: dict[tuple[str, str, str], Resource] = {}
         self._mesh = options.mesh
         self._namespace_selectors: dict[str, Field] = {}  # by the name of their mesh
-        self._has_other_meshes = False
+        self._skipped: list[Resource] = []  # those of other meshes
         # Namespaces and Meshes come first, because they assign the other custom resources to a mesh.
         for document in sorted(
             documents, key=lambda one: cast(Json, one.value).get("kind") not in ("Namespace", "Mesh")
         ):
             self._guarded(partial(self._read, document))
-        for one in self._by_name.values() if self._has_other_meshes else ():
+        if self._skipped and not self._by_name:
+            meshes = ", ".join(sorted({one.mesh for one in self._skipped}))
+            report.error(self._skipped[0].origin, f"-mesh {options.mesh} matches nothing; the input has {meshes}")
+        for one in self._by_name.values() if self._skipped else ():
             if not one.mesh:
                 advice = "add its Namespace, or set `meshRef`" if one.version else "resolve its mesh's name"
                 report.error(one.origin, f"the input has several meshes, and that of {one.title} is unknown; {advice}")
@@ -200,6 +203,8 @@ class Inventory:
         self.is_complete &= not self._report.unread(document)
         name = spec["awsName"].text(name)
         mesh = object_name if kind == "mesh" else spec["meshName"].text(spec["meshRef"]["name"].text())
+        if kind == "mesh" and name == self._mesh:  # the other custom resources know it by the name of the object
+            self._mesh = object_name
         if kind == "mesh" and spec["namespaceSelector"]:
             self._namespace_selectors[mesh] = spec["namespaceSelector"]
         mesh = mesh or self._mesh_of(namespace)
@@ -244,7 +249,7 @@ class Inventory:
         self._mesh = self._mesh or resource.mesh
         if resource.mesh not in ("", self._mesh):
             if self._options.mesh:
-                self._has_other_meshes = True
+                self._skipped.append(resource)
                 self._report.note(resource.origin, f"skipped: {resource.title} is in the mesh {resource.mesh}")
                 return
             raise Unconvertible(

@@ -198,6 +198,13 @@ def test_a_custom_resource_belongs_to_the_mesh_that_selects_its_namespace():
     assert "that of VirtualNode pay is unknown; add its Namespace" in error
 
 
+def test_a_mesh_is_chosen_by_its_name_in_aws_too_and_an_unknown_name_is_an_error():
+    pay = custom("VirtualNode", "pay", meshRef={"name": "prod"}, podSelector={"matchLabels": {"app": "pay"}})
+    documents = pay, custom("Mesh", "prod", awsName="prod-aws")
+    assert converted(*documents, mesh="prod-aws").manifests == converted(*documents).manifests != ()
+    assert reported(converted(*documents, mesh="prd")) == [": -mesh prd matches nothing; the input has prod"]
+
+
 def test_the_command_prints_nothing_after_an_error_unless_asked_for_the_rest():
     def migrate(*flags):
         return CliRunner().invoke(cli, ["migrate", "appmesh", "-", *flags], input=text_of(node("a"), provided("b")))

@@ -1,5 +1,7 @@
 """The pairing of two clusters, the status command's problems, and a running mirror's report."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -38,20 +40,20 @@ async def test_the_lag_rises_during_a_failure_and_across_terms(world, monkeypatc
     world.fake.is_down = True
     lags = []
 
-    def lag_has_risen():
+    def lag_has_risen(times):
         report = read_lock(world.mesh)
         if report is None or "No cluster leader" not in str(report.streams["kv"].errors):
             return False
         lags.append(report.streams["kv"].lag_seconds)
-        return len(set(lags)) > 5
+        return len(set(lags)) > times
 
     def watch():
-        wait_until(lag_has_risen)
+        wait_until(partial(lag_has_risen, 5))
         (session,) = world.read("/v1/session/list")
         steps = [{"KV": {"Verb": "unlock", "Key": "mesh-migrate/lock", "Session": session["ID"]}}]
         steps.append({"Session": {"Verb": "delete", "Session": {"ID": session["ID"]}}})
         world.mesh.call("PUT", "/v1/txn", steps)
-        wait_until(lag_has_risen)
+        wait_until(partial(lag_has_risen, len(set(lags)) + 5))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Mirror(world.pair, "test", ["vault/"]).run, None)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from agent.migrate.mirror.lock import LockLost
 from agent.migrate.mirror.objects import ATTEMPTS
 from tests.support.consul_snapshots import uuid_of
 from tests.support.issuers import pem
@@ -80,6 +81,22 @@ def test_a_token_of_mesh_with_the_same_accessor_is_neither_replaced_nor_deleted(
     assert "has another SecretID" in lasting_result(world).notes[0]
     world.fake.delete("token", TOKEN)
     world.copy("acl")
+    assert holder_of(world, OTHER_SECRET) == TOKEN
+
+
+def test_an_interrupted_pass_does_not_make_a_token_of_mesh_a_copy(world):
+    def lose_lock(path):
+        world.term.is_over |= path.startswith("/v1/import/acl")
+
+    world.mesh.call("PUT", "/v1/acl/token", {"AccessorID": TOKEN, "SecretID": OTHER_SECRET})
+    world.copy("acl")
+    put_token(world)
+    world.after_write = lose_lock
+    with pytest.raises(LockLost):
+        world.stream("acl").step()
+    world.after_write = lambda _path: None
+    world.take_over()
+    assert "has another SecretID" in lasting_result(world).errors[0]
     assert holder_of(world, OTHER_SECRET) == TOKEN
 
 

@@ -187,3 +187,10 @@ def test_a_restore_during_a_read_brings_back_no_old_intention(world):
     world.fake.before_read = lambda path: path == "/v1/config/service-intentions" and world.fake.restore(snapshot)
     assert_paused(world, "config", "fell from")
     assert actions(world) == {"db": "deny"}
+
+
+def test_turning_the_service_mesh_off_and_on_is_not_a_restore(world):
+    for has_connect in (True, False, True):
+        world.fake.has_connect = has_connect
+        world.copy("config")
+    assert world.read(f"/v1/kv/{PAUSE_KEY}") is None
