@@ -1,10 +1,11 @@
 """The import from Consul: read everything, check the target, write, and compare both sides."""
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from agent.migrate.archive import open_snapshot
 from agent.migrate.cluster import Cluster
@@ -16,13 +17,19 @@ from agent.migrate.target import write_items
 from agent.migrate.target.entries import restricts_calls
 from mesh.errors import MeshError, Refused
 from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
+from mesh.migrate.consul.identities import has_merged_scopes
 from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown_name
 from mesh.migrate.consul.objects import dependencies
-from mesh.migrate.consul.report import LABELS, Tally
+from mesh.migrate.consul.report import EXAMPLES_MAX, LABELS, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
 
 Progress = Callable[[str, int, int], None]
 """A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
+
+_KEPT_GRANTS: Final = (
+    "Mesh keeps its own version of some policies or roles, so imported tokens and logins may have more permissions "
+    "than in Consul; -overwrite replaces them"
+)
 
 
 class Options(NamedTuple):
@@ -90,7 +97,7 @@ class Import:
                 return
             with open_spool(options.kinds) as again:
                 self._read_again(self._source, spool, again)
-                self._compare(again)
+                self._compare(again, _deleted(spool, again))
 
     def _require_mesh(self) -> None:
         if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
@@ -151,6 +158,11 @@ class Import:
                     f"the snapshot lacks the auth method {', '.join(lost)}, because old versions of Consul save only "
                     "the first one; import again with -consul-http-addr, or run `mesh migrate mirror`"
                 )
+            if tokens := _merged_scopes(spool):
+                warnings.append(
+                    f"tokens such as {', '.join(tokens)} have one identity several times, for different datacenters. "
+                    "Consul applies it in only some of them, and Mesh in all; remove the duplicates"
+                )
         agent = self._mesh.get("/v1/agent/self", Body)
         datacenter = self._options.datacenter or agent["Config"]["Datacenter"]
         if origin.datacenter not in ("", datacenter):
@@ -165,15 +177,17 @@ class Import:
         if origin.intention_default in may_deny and agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
             warnings.append(f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy")
 
-    def _compare(self, spool: Spool) -> None:
+    def _compare(self, spool: Spool, deleted: Iterable[tuple[Kind, str]] = ()) -> None:
         tally = Tally()
         self._pass(spool, tally, is_comparison=True)
+        for kind, name in deleted:
+            tally.add(kind, Result(name, "conflict", "Consul deleted it during the import; delete it in Mesh too"))
         self.report.compared = tally
 
     def _pass(self, spool: Spool, tally: Tally, *, is_comparison: bool) -> None:
         """Write all items, or only compare them with Mesh's."""
         dry_run = is_comparison or self._options.dry_run
-        failed: set[tuple[Kind, str]] = set()
+        failed: dict[tuple[Kind, str], str] = {}  # "rejected" or "conflicting"
         activity = "Comparing" if dry_run else "Importing"
         guards = (item for kind in ("entry", "binding-rule") if kind in spool.kinds for item in spool.items(kind))
         risks = {(item.kind, item.name): text for item in guards if (text := _risk_without(item))}
@@ -184,7 +198,11 @@ class Import:
 
         def record(kind: Kind, result: Result) -> None:
             if result.outcome == "rejected" and kind in ("policy", "role", "auth-method"):
-                failed.add((kind, result.name))
+                failed[kind, result.name] = "rejected"
+            elif result.outcome == "conflict" and kind == "auth-method":  # Mesh's may trust another issuer
+                failed[kind, result.name] = "conflicting"
+            elif result.outcome == "conflict" and kind in BOUND_KINDS:
+                warn(_KEPT_GRANTS)
             if result.outcome in ("rejected", "conflict") and (kind, result.name) in risks:
                 warn(risks[kind, result.name])
             result = result._replace(name=_shown(spool, kind, result.name))
@@ -202,7 +220,7 @@ class Import:
                     record(kind, Result(item.name, "skipped", item.skip))
                 elif missing is not None:
                     risks.pop((kind, item.name), None)  # no login uses the rules of a rejected auth method
-                    reason = f"it needs the rejected {missing[0]} {_shown(spool, *missing)}"
+                    reason = f"it needs the {failed[missing]} {missing[0]} {_shown(spool, *missing)}"
                     record(kind, Result(item.name, "rejected", reason))
                 elif cause := unsafe.get(item.body.get("AuthMethod", "")):
                     risks.pop((kind, item.name), None)
@@ -243,6 +261,20 @@ def _lost_auth_methods(spool: Spool) -> list[str]:
     """Return the auth methods that the source's binding rules refer to, and that the source lacks."""
     used = {name for rule in spool.items("binding-rule") for _, name in dependencies(rule)}
     return sorted(used.difference(method.name for method in spool.items("auth-method")))
+
+
+def _deleted(first: Spool, second: Spool) -> Iterator[tuple[Kind, str]]:
+    """Yield the ACL objects and config entries that only the first read had. Their copies may still grant access."""
+    for kind in (one for one in first.kinds if one in (*ACL_KINDS, "entry")):
+        remaining = {hash(item.name) for item in second.items(kind)}
+        copied = (item for item in first.items(kind) if not (item.skip or item.problem))
+        yield from ((kind, _shown(first, kind, item.name)) for item in copied if hash(item.name) not in remaining)
+
+
+def _merged_scopes(spool: Spool) -> list[str]:
+    """Return the first few tokens whose identities have other datacenters in Mesh than in Consul."""
+    roles = {role.name: role.body for role in spool.items("role")}
+    return [*islice((one.name for one in spool.items("token") if has_merged_scopes(one.body, roles)), EXAMPLES_MAX)]
 
 
 def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:

@@ -15,11 +15,12 @@ from agent.migrate.cluster import Cluster
 from agent.migrate.source import read_items
 from agent.migrate.target import delete_items
 from mesh.migrate.consul.items import KINDS
-from mesh.migrate.consul.records import BINDING_RULE
+from mesh.migrate.consul.records import AUTH_METHOD, BINDING_RULE
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 from tests.migrate.consul import ConsulAgent, TokenAgent, consul_server, mesh_server, needs_consul, running
 from tests.migrate.consul_data import APP_SECRET, KEYS, Ids, fill
 from tests.support.consul_snapshots import archive_of, entry_record, key_record, policy_record, token_record, uuid_of
+from tests.support.issuers import pem
 from tests.support.processes import wait_until
 
 pytestmark = needs_consul
@@ -347,7 +348,25 @@ def test_the_comparison_finds_what_changed_in_consul_during_the_import(world, mo
         if result.name == "app/config":
             world.consul.write("/v1/kv/late", "")
             world.consul.write("/v1/acl/token", {"AccessorID": uuid_of(30)})
+            world.consul.write(f"/v1/acl/token/{uuid_of(31)}", None, "DELETE")
 
+    world.consul.write("/v1/acl/token", {"AccessorID": uuid_of(31)})
     monkeypatch.setattr("agent.cli.migrate.consul._print_result", change)
     output = world.run(*world.api(), "-verbose", "-skip=entries").stdout
     assert f"Missing token {uuid_of(30)}\nMissing key late\n" in output
+    assert f"token {uuid_of(31)}: Consul deleted it during the import" in output
+
+
+def test_conflicts_do_not_widen_access_unnoticed(world):
+    def records(issuer, level):
+        config = {"JWTValidationPubKeys": [pem("ES256")], "BoundIssuer": issuer}
+        method = {"Name": "ci", "Type": "jwt", "Config": config}
+        return (AUTH_METHOD, method), policy_record(40, "ci", f'operator = "{level}"')
+
+    assert world.run(*world.made(*records("staging", "write"), token_record(41))).exit_code == 0
+    rule = {"ID": uuid_of(42), "AuthMethod": "ci", "BindType": "service", "BindName": "deploy"}
+    expiring = token_record(43, expires_at_s=4e9, SecretID=uuid_of(41, "5ec2e700"))
+    output = world.run(*world.made(*records("prod", "read"), (BINDING_RULE, rule), expiring)).output
+    assert f"{uuid_of(42)}: it needs the conflicting auth-method ci" in output
+    assert "Mesh keeps its own version of some policies" in output
+    assert "or another lifetime" in output

@@ -128,10 +128,10 @@ class AclImportApi(AclFamily):
                 raise Refused(f"another {key_of(row)[0]} has the name {row.name}; rename or delete one of them")
         elif isinstance(row, AclToken) and old is None:
             holder = (await self._agents_own.read(FindAclToken(row.secret), ReadOptions())).value
-            if holder is not None and (holder.grants, holder.roles) == (row.grants, row.roles):
+            if holder is not None and _access(holder) == _access(row):
                 return _result("skipped", "another token has the same secret and permissions")
             if holder is not None:
-                raise Refused(f"token {holder.accessor} has the same secret and other permissions")
+                raise Refused(f"token {holder.accessor} has the same secret and other permissions, or another lifetime")
         if old is not None and not request.params.flag("overwrite"):
             return _result("conflict")
         if not request.params.flag("dry-run"):
@@ -196,3 +196,8 @@ def _require_same_identity(old: AclRow | None, new: AclRow) -> None:
             raise Refused(f"{NOT_UPDATABLE}, because it has the type {stored_method.kind}")
         case AclBindingRule() as stored_rule, AclBindingRule() as rule if stored_rule.auth_method != rule.auth_method:
             raise Refused(f"{NOT_UPDATABLE}, because it belongs to the auth method {stored_rule.auth_method}")
+
+
+def _access(token: AclToken) -> tuple[object, ...]:
+    """Return the fields that decide what a token's secret may do, where, and for how long."""
+    return token.grants, token.roles, token.is_local, token.expires_at_s

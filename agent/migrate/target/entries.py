@@ -37,6 +37,7 @@ def restricts_calls(item: Item) -> bool:
     body = LenientTable(item.body)
     return item.kind == "entry" and (
         item.name.startswith(f"{SERVICE_INTENTIONS}/")
+        or (bool(item.problem) and item.name.startswith("service-defaults/"))  # its fields are unknown
         or body.text("MutualTLSMode") == "strict"
         or body.table("TransparentProxy").flag("MeshDestinationsOnly")
         or any(one.text("Name") in DENYING_EXTENSIONS for one in body.tables("EnvoyExtensions"))

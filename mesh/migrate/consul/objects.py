@@ -89,11 +89,18 @@ def entry_item(kind: str, fields: Body) -> Item:
         fields = {**fields, "Sources": _in_one_namespace(fields.get("Sources") or ())}
     body = {**_cleaned(fields, keeps_zeros=True), "Kind": kind, "Name": name}
     body.pop("Status", None)
+    problem = note = ""
     if kind == "proxy-defaults":
         body.pop("Protocol", None)  # a copy of `Config.protocol`, which only snapshots have
     elif kind == EXPORTS_KIND:
-        _rename_peers(consumer for one in body.get("Services", ()) for consumer in one.get("Consumers", ()))
-    item = _item("entry", f"{kind}/{name}", body, fields)
+        services = body.get("Services", ())
+        _rename_peers(consumer for one in services for consumer in one.get("Consumers", ()))
+        body["Services"] = [one for one in services if one.get("Namespace", "*") == "*"]
+        if len(body["Services"]) < len(services):
+            note = "imported without the services of other namespaces"
+    elif kind != SERVICE_INTENTIONS and (tenant := next(_named_tenants(body), "")):  # Mesh's API rejects those sources
+        problem = f"it refers to Consul Enterprise's {tenant}, which Mesh would take for the default one"
+    item = replace(_item("entry", f"{kind}/{name}", body, fields, problem=problem), note=note)
     if kind == SERVICE_INTENTIONS and any(source.get("LegacyMeta") for source in fields.get("Sources") or ()):
         return replace(item, note="imported without the Meta of its intentions")
     return item
@@ -190,6 +197,16 @@ def _tenant(fields: Body) -> str:
     """Return the partition and namespace of an object, or "" for the default ones."""
     partition, namespace = fields.get("Partition") or "default", fields.get("Namespace") or "default"
     return "" if partition == namespace == "default" else f"{partition}/{namespace}"
+
+
+def _named_tenants(fields: Body) -> Iterator[str]:
+    """Yield each namespace and partition that a cleaned object names at any depth."""
+    for name, value in fields.items():
+        if name in _TENANCY and value != "*":
+            yield f"{'partition' if name.endswith('Partition') else 'namespace'} {value}"
+        elif name not in _VERBATIM:
+            for inner in value if isinstance(value, list) else (value,):
+                yield from _named_tenants(inner) if isinstance(inner, dict) else ()
 
 
 def _item(kind: Kind, name: str, body: Body, fields: Body, *, problem: str = "", skip: str = "") -> Item:
