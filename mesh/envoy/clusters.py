@@ -27,7 +27,7 @@ from mesh.traffic.ports import without_port
 CLOSED: Final = "closed"  # the cluster without endpoints, to which a TCP proxy sends the connections that it must close
 GRPC_PREFIX: Final = "grpc~"
 HEADERS_MAX: Final = 1000  # of a message; Envoy's default is 100, and the built-in proxy limits only their size
-_HTTP_OPTIONS: Final = "upstreams.http.v3.HttpProtocolOptions"
+HTTP_OPTIONS: Final = "upstreams.http.v3.HttpProtocolOptions"
 # Envoy's defaults of 256 MiB would let one slow reader hold that much memory.
 HTTP2_OPTIONS: Final[Json] = {
     "allow_connect": True,
@@ -133,8 +133,8 @@ def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerCo
         **_transport(builder, name, target, is_http=use.is_http),
     }
     if use.is_http:
-        options = typed(_HTTP_OPTIONS, _http_options(builder, target, config, use))
-        cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{_HTTP_OPTIONS}": options}
+        options = typed(HTTP_OPTIONS, _http_options(builder, target, config, use))
+        cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{HTTP_OPTIONS}": options}
     builder.clusters[name], builder.targets[name] = cluster, target
     return name
 

@@ -3,16 +3,17 @@
 An override that cannot be used is reported, and the generated resource stays.
 """
 
+from contextlib import suppress
 from typing import Final
 
 from mesh.envoy.authorization.server_first import DELAYED_CONNECTION
 from mesh.envoy.builder import Builder
-from mesh.envoy.clusters import GRPC_PREFIX, add_cluster
+from mesh.envoy.clusters import GRPC_PREFIX, HTTP_OPTIONS, add_cluster
 from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import CONNECTION_BALANCE, PUBLIC_LISTENER
 from mesh.envoy.options import UPSTREAM_OVERRIDES
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
-from mesh.envoy.proto import present
+from mesh.envoy.proto import present, typed
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import CORS_FILTER, FAULT_FILTER, ROUTE_LIMIT_FILTER
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
@@ -22,6 +23,13 @@ _ROUTING_FILTERS: Final = (ROUTE_LIMIT_FILTER, CORS_FILTER, FAULT_FILTER, "envoy
 _EARLY_MUTATIONS: Final = "early_header_mutation_extensions"
 _COMMON: Final = "common_http_protocol_options"
 _SAFE_CLOSE: Final = "http1_safe_max_connection_duration"
+_AGE: Final = "max_connection_duration"
+_PROTOCOLS: Final = "typed_extension_protocol_options"
+_HTTP_KEY: Final = f"envoy.extensions.{HTTP_OPTIONS}"
+# Envoy ignores these fields of a cluster that has typed HTTP options.
+_DEPRECATED_HTTP_FIELDS: Final = frozenset(
+    (_COMMON, "http_protocol_options", "http2_protocol_options", "upstream_http_protocol_options", "protocol_selection")
+)
 
 
 def override_upstream(builder: Builder, port: int, listener: str, config: ListenerConfig) -> None:
@@ -125,7 +133,7 @@ def _secured_manager(network_filter: Json, generated: Json) -> Json:
     ]
     # These remove forged client certificate headers, and end the use of an expired certificate.
     early = [*generated[_EARLY_MUTATIONS], *(manager.get(_EARLY_MUTATIONS) or ())]
-    common = {"max_connection_duration": generated[_COMMON]["max_connection_duration"]}
+    common = {_AGE: generated[_COMMON][_AGE]}
     guards = {_EARLY_MUTATIONS: early, _COMMON: common | fields_of(manager.get(_COMMON) or {}), _SAFE_CLOSE: True}
     return _with_settings(
         network_filter, {**paths, **guards, "http_filters": [*ours, *theirs], **present(upgrade_configs=upgrades)}
@@ -140,6 +148,8 @@ def _override_cluster(builder: Builder, name: str, key: str, port: int = 0) -> N
     tls: Json = {field: value for field, value in generated.items() if field.startswith("transport_socket")}
     if tls:
         given = {field: value for field, value in given.items() if field != "transport_socket_matches"}
+    if _PROTOCOLS in generated and not builder.targets[name].plain:
+        given = _with_age_limit(given, generated[_PROTOCOLS][_HTTP_KEY][_COMMON][_AGE])
     for one in builder.clusters.keys() & {name, GRPC_PREFIX + name}:
         builder.clusters[one] = {**given, **tls, "name": one}
     own = given.get("name")
@@ -147,3 +157,28 @@ def _override_cluster(builder: Builder, name: str, key: str, port: int = 0) -> N
         builder.clusters[own] = {**given, **tls}
         if name in builder.endpoints:
             builder.endpoints[own] = {**builder.endpoints[name], "cluster_name": own}
+
+
+def _with_age_limit(cluster: Json, limit: str) -> Json:
+    """Return a cluster whose HTTP connections do not outlive their leaf certificate. Its version of HTTP stays."""
+    protocols = cluster.get(_PROTOCOLS) or {}
+    options = protocols.get(_HTTP_KEY)
+    if not options and not _DEPRECATED_HTTP_FIELDS.isdisjoint(cluster):
+        return _limited(cluster, limit)
+    options = options or typed(HTTP_OPTIONS, {"explicit_http_config": {"http_protocol_options": {}}})
+    if str(options.get("@type")).endswith(".TypedStruct"):
+        options = {**options, "value": _limited(options.get("value") or {}, limit)}
+    else:
+        options = _limited(options, limit)
+    return {**cluster, _PROTOCOLS: {**protocols, _HTTP_KEY: options}}
+
+
+def _limited(message: Json, limit: str) -> Json:
+    """Return a message with `limit` in its common HTTP options, unless it has a shorter one. 0 means no limit."""
+    fields = fields_of(message)
+    given = fields.get(_COMMON)
+    common = fields_of(given) if isinstance(given, dict) else {}  # the content of a TypedStruct is not validated
+    with suppress(ValueError):
+        if 0.001 <= float(str(common.get(_AGE)).removesuffix("s")) < float(limit.removesuffix("s")):
+            return message
+    return {**fields, _COMMON: {**common, _AGE: limit}}

@@ -301,6 +301,28 @@ def test_an_overridden_cluster_keeps_its_name_and_its_mtls():
     }
 
 
+@pytest.mark.parametrize(("own", "kept"), [(None, "60s"), ("0s", "60s"), ("600s", "60s"), ("1.5s", "1.5s")])
+@pytest.mark.parametrize("form", ["deprecated", "typed", "struct"])
+def test_an_overridden_cluster_keeps_the_age_limit_of_its_mtls_connections(form, own, kept):
+    kind = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+
+    def cluster(common):
+        options = {"explicit_http_config": {"http2_protocol_options": {}}, "common_http_protocol_options": common}
+        forms = {
+            "typed": {"@type": f"type.googleapis.com/{kind}", **options},
+            "struct": {"@type": "type.googleapis.com/xds.type.v3.TypedStruct", "value": options},
+        }
+        if form == "deprecated":
+            return {"http2_protocol_options": {}, "common_http_protocol_options": common}
+        return {"typed_extension_protocol_options": {kind: forms[form]}}
+
+    given = {"envoy_cluster_json": cluster({"idle_timeout": "5s", "max_connection_duration": own})}
+    proxy = sidecar(target("api"))
+    proxy = replace(proxy, outbound=(replace(proxy.outbound[0], protocol="http"),))
+    found = render(proxy, Options(upstream_configs={9000: given}, mtls_age_max_s=60.0)).clusters[name_of("api")]
+    assert found == found | cluster({"idle_timeout": "5s", "max_connection_duration": kept})
+
+
 def test_an_overridden_upstream_listener_replaces_the_generated_one():
     options = Options(upstream_configs={9000: {"envoy_listener_json": '{"name": "mine"}'}})
     assert list(render(sidecar(target("api"), target("db")), options).listeners) == ["mine", "db:127.0.0.1:9001"]
