@@ -111,6 +111,6 @@ class ExternalTraffic:
                     caller=proxy.service,
                     target=name,
                     requests=sum(metrics.classes) + tally.retried,
-                    errors=metrics.classes[0] + metrics.classes[5] + tally.retried,
+                    errors=metrics.classes[5] + tally.retried,  # `classes[0]` has the requests that clients cancelled
                     latencies=tuple(metrics.latency.counts),
                 )
