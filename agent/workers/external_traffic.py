@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.dataplane.telemetry.metrics import TargetMetrics, counts_of, latency_bucket
 from agent.dataplane.telemetry.taps import Taps
 from mesh.authz.observed import EdgeTable, ObservedListener
@@ -21,6 +23,7 @@ class Tally:
     def __init__(self) -> None:
         self.metrics = TargetMetrics({})
         self.retried = 0  # attempts that failed before the last one
+        self.denied = 0  # calls that are not among `ProxyTraffic.callers`
 
     def request(self, status: int, grpc_status: str, latency_ms: float) -> None:
         """Count an HTTP request. Its status is 0 if it got no response."""
@@ -42,7 +45,8 @@ class ProxyTraffic:
     def __init__(self, service: str, clock: Callable[[], float]) -> None:
         self.service = service
         self.targets: dict[str, Tally] = {}  # by the target's name
-        self.callers: dict[bool, tuple[int, EdgeTable]] = {}  # for HTTP and for TCP, with the number of the counter
+        # By the called service and whether it speaks HTTP, with the number of the counter.
+        self.callers: dict[tuple[str, bool], tuple[int, EdgeTable]] = {}
         self._edges: dict[tuple[str, str, bool], Tally] = {}
         self._clock = clock
 
@@ -57,21 +61,21 @@ class ProxyTraffic:
         """Return the counters of the requests to a target."""
         return self.targets.get(name) or self.targets.setdefault(name, Tally())
 
-    def authorized(self, caller: ServiceRef, method: bytes, path: bytes, *, allowed: bool) -> None:
+    def authorized(self, caller: ServiceRef, service: str, method: bytes, path: bytes, *, allowed: bool) -> None:
         """Count an inbound request, or a connection with an empty method and path."""
-        now, http = self._clock(), bool(method)
-        if http not in self.callers:
-            self.callers[http] = Tally().metrics.number, EdgeTable(now)
-        self.callers[http][1].count(caller, method, path, now, allowed=allowed)
+        now, key = self._clock(), (service, bool(method))
+        if key not in self.callers:
+            self.callers[key] = Tally().metrics.number, EdgeTable(now)
+        self.callers[key][1].count(caller, method, path, now, allowed=allowed)
 
     def counted(self) -> Iterator[Counted]:
         """Yield the counters for the service graph."""
         for (source, destination, http), tally in self._edges.items():
-            counts = counts_of(tally.metrics, is_http=http)
+            counts = replace(counts_of(tally.metrics, is_http=http), denied=tally.denied)
             yield Counted(tally.metrics.number, source, destination, "http" if http else "tcp", counts)
-        for http, (number, table) in self.callers.items():
+        for (service, http), (number, table) in self.callers.items():
             for source, denied in table.denied.items():
-                yield Counted(number, source, self.service, "http" if http else "tcp", Counts(denied=denied))
+                yield Counted(number, source, service, "http" if http else "tcp", Counts(denied=denied))
 
 
 class ExternalTraffic:
@@ -96,9 +100,9 @@ class ExternalTraffic:
     def observed(self, since_s: float) -> tuple[ObservedListener, ...]:
         """Return the inbound calls of the last `since_s` seconds."""
         return tuple(
-            ObservedListener(proxy.service, http, *table.report(since_s, self._clock()))
+            ObservedListener(service, http, *table.report(since_s, self._clock()))
             for proxy in self.proxies.values()
-            for http, (_, table) in proxy.callers.items()
+            for (service, http), (_, table) in proxy.callers.items()
         )
 
     def reports(self, node: str) -> Iterator[TargetReport]:

@@ -2,15 +2,17 @@
 
 import re
 from collections.abc import Iterable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from agent.logs.repeats import RepeatedLog
 from agent.workers.external_traffic import ExternalTraffic, Tally
+from agent.xds.protos import parse
 from mesh.authz.peers import peer_caller
 from mesh.envoy.authorization.filters import DEFAULT_RULE
+from mesh.envoy.telemetry import DENIED_PREFIX, DESTINATION_KEY
 from mesh.model.destinations import caller_label
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
@@ -51,6 +53,7 @@ class EntryCounter:
         self._targets = targets
         self._log_name = log_name
         self._is_inbound = log_name in ("inbound", "anonymous")
+        self._identifies_callers = self._is_inbound or log_name == "meshed"
         self._traffic = traffic.of(sidecar.proxy_id, sidecar.service)
         self._taps = traffic.taps
 
@@ -59,17 +62,38 @@ class EntryCounter:
         self._taps.expire()
         for entry in entries:
             common = entry.common_properties
-            caller = self._caller(common) if self._log_name == "inbound" else ServiceRef("")
-            if caller is None:
+            caller = self._caller(common) if self._log_name in ("inbound", "meshed") else ServiceRef("")
+            if caller is None and self._is_inbound:
                 continue  # a failed handshake, or a health check that only connects
-            if self._is_inbound:
-                self._inbound(entry, caller, http=http)
-            elif http:
-                self._outbound_request(entry)
-            else:
-                self._outbound_connection(common)
-            if self._taps.is_watched and common.access_log_type != _UPSTREAM_CONNECTED:
-                self._taps.offer(partial(self._record, entry, caller, http))
+            service, has_ended = self._service(common), common.access_log_type != _UPSTREAM_CONNECTED
+            if self._log_name == "edge" and has_ended:
+                self._edge(entry, http=http)
+            elif self._identifies_callers and has_ended and caller is not None:
+                self._inbound(entry, caller, service, http=http)
+            if not self._is_inbound:
+                self._outbound(entry, service, http=http)
+            if self._taps.is_watched and has_ended:
+                self._taps.offer(partial(self._record, entry, caller or ServiceRef(""), service, http))
+
+    @cached_property
+    def _linked_services(self) -> dict[str, str]:
+        """The services that a terminating gateway stands for, by their SPIFFE ID."""
+        identities = (chain.identity for listener in self._sidecar.gateway for chain in listener.chains)
+        return {one.spiffe_id: one.service for one in identities if one is not None}
+
+    @cached_property
+    def _external_hosts(self) -> dict[str, str]:
+        """The sidecar's external hosts, by the name of the route that would deny them."""
+        hosts = (one.external.host for one in self._sidecar.outbound if one.external is not None)
+        return {DENIED_PREFIX + host: host for host in hosts}
+
+    def _service(self, common: Entry) -> str:
+        """Return the service that the proxy acted as. A terminating gateway presents that service's certificate."""
+        own = self._sidecar.service
+        if self._log_name != "meshed":
+            return own
+        names = common.tls_properties.local_certificate_properties.subject_alt_name
+        return self._linked_services.get(names[0].uri, own) if names else own
 
     def _caller(self, common: Entry) -> ServiceRef | None:
         certificate = common.tls_properties.peer_certificate_properties
@@ -87,14 +111,12 @@ class EntryCounter:
         remote = "" if datacenter == self._sidecar.datacenter else datacenter
         return ServiceRef(fold(service), namespace, remote, service_account=account)
 
-    def _inbound(self, entry: Entry, caller: ServiceRef, *, http: bool) -> None:
+    def _inbound(self, entry: Entry, caller: ServiceRef, service: str, *, http: bool) -> None:
         method, path = (_method(entry), _path(entry)) if http else ("", "")
-        is_allowed, service = not _denial(entry, http=http), self._sidecar.service
-        self._traffic.authorized(caller, method.encode(), path.encode(), allowed=is_allowed)
-        if is_allowed and (rule := _audited_rule(entry, http=http)):
-            text = "audit: %s from %s to %s would have been denied by rule %s"
-            call = f"{method} {path[:200]}" if http else "a connection"
-            self._audit_log.warning(rule, text, call, caller.name or "plaintext", service, rule)
+        is_allowed = not _denial(entry, http=http)
+        self._traffic.authorized(caller, service, method.encode(), path.encode(), allowed=is_allowed)
+        if is_allowed:
+            self._audit(entry, caller.name, service, http=http)
         label = caller_label(caller)
         if label != caller.name:  # no sidecar of this cluster counts the call
             tally = self._traffic.edge(label, service, http=http)
@@ -103,43 +125,72 @@ class EntryCounter:
             else:
                 tally.connection(failed=entry.common_properties.response_flags.upstream_connection_failure)
 
-    def _outbound_request(self, entry: Entry) -> None:
+    def _edge(self, entry: Entry, *, http: bool) -> None:
+        """Count a call from a gateway's client, which has no sidecar that would count it."""
+        traffic = self._traffic
+        if http and entry.response.response_code.value:
+            _count_request(traffic.edge("", traffic.service, http=True), entry)
+        if not _denial(entry, http=http):
+            self._audit(entry, "", traffic.service, http=http)
+        elif not _is_unadmitted(entry.common_properties):  # no rule decides an outside client's handshake
+            traffic.edge("", traffic.service, http=http).denied += 1
+
+    def _audit(self, entry: Entry, caller: str, service: str, *, http: bool) -> None:
+        if rule := _audited_rule(entry, http=http):
+            text = "audit: %s from %s to %s would have been denied by rule %s"
+            call = f"{_method(entry)} {_path(entry)[:200]}" if http else "a connection"
+            self._audit_log.warning(rule, text, call, caller or "plaintext", service, rule)
+
+    def _outbound(self, entry: Entry, source: str, *, http: bool) -> None:
+        common = entry.common_properties
+        target = self._target(common, http=http)
+        if target is None:
+            route = common.route_name if http else _logged_destination(common, http=False)
+            if route.startswith(DENIED_PREFIX) and route in self._external_hosts:
+                self._traffic.edge(source, self._external_hosts[route], http=http).denied += 1
+        elif http:
+            self._outbound_request(entry, source, target)
+        else:
+            self._outbound_connection(common, source, target)
+
+    def _target(self, common: Entry, *, http: bool) -> TargetConfig | None:
+        if common.upstream_cluster:
+            return self._targets.get(common.upstream_cluster)
+        targets = [self._targets.get(name) for name in _logged_destination(common, http=http).split("\n")]
+        if len(targets) == 1:
+            return targets[0]
+        # Envoy does not report which cluster of a TCP split it has chosen.
+        return next((one for one in targets if one and not any(its.healthy for its in one.endpoints)), None)
+
+    def _outbound_request(self, entry: Entry, source: str, target: TargetConfig) -> None:
         common, traffic = entry.common_properties, self._traffic
-        if self._log_name == "edge":  # a gateway's clients have no sidecar that would count them
-            if entry.response.response_code.value:
-                _count_request(traffic.edge("", traffic.service, http=True), entry)
-            if _denial(entry, http=True):
-                traffic.authorized(ServiceRef(""), b"*", b"/", allowed=False)
-        target, flags = self._targets.get(common.upstream_cluster), common.response_flags
         attempts = common.upstream_request_attempt_count
-        if target is None or not (attempts or flags.no_healthy_upstream or flags.upstream_overflow):
+        if not (attempts or _is_unserved(common)):
             return
         tally = traffic.target(target.name)
         _count_request(tally, entry)
         tally.retried += max(0, attempts - 1)
         if destination := _destination(target, common):
-            _count_request(traffic.edge(traffic.service, destination, http=True), entry)
+            _count_request(traffic.edge(source, destination, http=True), entry)
 
-    def _outbound_connection(self, common: Entry) -> None:
+    def _outbound_connection(self, common: Entry, source: str, target: TargetConfig) -> None:
         """Count a connection when it is established or when it fails. The end of an established one is no news."""
-        target, flags = self._targets.get(common.upstream_cluster), common.response_flags
+        flags = common.response_flags
         is_connected = common.access_log_type == _UPSTREAM_CONNECTED
-        has_failed = not is_connected and (
-            flags.no_healthy_upstream or flags.upstream_overflow or flags.upstream_retry_limit_exceeded
-        )
-        if target is not None and (is_connected or has_failed) and (destination := _destination(target, common)):
-            tally = self._traffic.edge(self._traffic.service, destination, http=False)
+        has_failed = not is_connected and (_is_unserved(common) or flags.upstream_retry_limit_exceeded)
+        if (is_connected or has_failed) and (destination := _destination(target, common)):
+            tally = self._traffic.edge(source, destination, http=False)
             tally.connection(failed=has_failed)
             tally.metrics.overflowed += has_failed and flags.upstream_overflow
 
-    def _record(self, entry: Entry, caller: ServiceRef, http: bool, headers: bool) -> TapRecord:  # noqa: FBT001
+    def _record(self, entry: Entry, caller: ServiceRef, service: str, http: bool, headers: bool) -> TapRecord:  # noqa: FBT001
         common = entry.common_properties
-        target, endpoint = self._targets.get(common.upstream_cluster), common.upstream_remote_address.socket_address
+        target, endpoint = self._target(common, http=http), common.upstream_remote_address.socket_address
         denial, audited = _denial(entry, http=http), _audited_rule(entry, http=http)
         decision = f"denied: {denial}" if denial else f"audit-denied: rule {audited}" if audited else ""
         record = TapRecord(
             at_s=_seconds(common.start_time),
-            service=self._sidecar.service,
+            service=service,
             direction="inbound" if self._is_inbound else "outbound",
             source=caller.name,
             method="",
@@ -155,7 +206,7 @@ class EntryCounter:
             route=common.route_name[:VALUE_BYTES_MAX],
             attempts=common.upstream_request_attempt_count,
             request_id="",
-            decision=decision or ("allowed" if self._is_inbound else ""),
+            decision=decision or ("allowed" if self._identifies_callers else ""),
         )
         if not http:
             return record
@@ -191,8 +242,26 @@ def _grpc_status(response: Entry) -> str:
 
 def _count_request(tally: Tally, entry: Entry) -> None:
     common, response = entry.common_properties, entry.response
-    tally.request(response.response_code.value, _grpc_status(response), 1000.0 * _seconds(common.duration))
+    status = response.response_code.value
+    if status == 200 and _is_unserved(common):  # Envoy's own response to a gRPC call
+        status = 503
+    tally.request(status, _grpc_status(response), 1000.0 * _seconds(common.duration))
     tally.metrics.overflowed += common.response_flags.upstream_overflow
+
+
+def _is_unserved(common: Entry) -> bool:
+    """Return whether a call found no usable endpoint, or a circuit breaker rejected it."""
+    return bool(common.response_flags.no_healthy_upstream or common.response_flags.upstream_overflow)
+
+
+def _logged_destination(common: Entry, *, http: bool) -> str:
+    """Return the value of `DESTINATION_KEY`, or "" if the entry has none."""
+    if http:
+        found = common.metadata.filter_metadata.get(DESTINATION_KEY)
+        cluster = None if found is None else found.fields.get("cluster")
+        return "" if cluster is None else str(cluster.string_value)
+    state = common.filter_state_objects.get(DESTINATION_KEY)
+    return "" if state is None else str(parse("google.protobuf.StringValue", state.value).value)
 
 
 def _destination(target: TargetConfig, common: Entry) -> str:

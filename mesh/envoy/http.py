@@ -19,7 +19,7 @@ from mesh.envoy.route_policies import (
     http_rate_limit,
 )
 from mesh.envoy.routes import add_routes
-from mesh.envoy.telemetry import logging_fields
+from mesh.envoy.telemetry import UNSERVED_FILTER, UNSERVED_MAPPER, logging_fields, logs_destination
 from mesh.envoy.tracing import tracing_fields
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.pool import AGE_MAX_S
@@ -90,6 +90,9 @@ def connection_manager(
         mark = added_header(UNREACHED.decode(), builder.sidecar.spiffe_id)
         mapper = {"filter": {"response_flag_filter": {"flags": ["UF"]}}, "headers_to_add": [mark]}
         fields["local_reply_config"] = {"mappers": [mapper]}
+    elif logs_destination(builder, config):
+        fields["local_reply_config"] = {"mappers": [UNSERVED_MAPPER]}
+        fields["http_filters"].insert(-1, UNSERVED_FILTER)
     message = "filters.network.http_connection_manager.v3.HttpConnectionManager"
     return extension(CONNECTION_MANAGER, message, {**fields, **(settings or {})})
 

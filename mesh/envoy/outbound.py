@@ -11,6 +11,7 @@ from mesh.envoy.overrides import override_upstream
 from mesh.envoy.proto import duration, present
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
+from mesh.envoy.telemetry import DENIED_PREFIX
 from mesh.proxy.sidecar_config import OutboundListener
 from mesh.proxyconfig.exposed import is_exposed
 from mesh.proxyconfig.listener import ListenerConfig, listener_config
@@ -20,7 +21,6 @@ from mesh.traffic.tcp_route import ANY_SERVER_NAME
 
 # If a client sends nothing for this long, its server probably speaks first, and its connection has no name.
 INSPECTION: Json = {"listener_filters_timeout": duration(1.0), "continue_on_listener_filters_timeout": True}
-_DENY_ALL = RouteTable((VirtualHost((Rule(DirectResponse(DENIED_STATUS), name="denied"),)),))
 
 
 def add_upstream(builder: Builder, listener: OutboundListener) -> None:
@@ -58,7 +58,9 @@ def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerCon
         return config
     if first is not None and first.permissions:
         builder.approximate(f"L7 intentions for the external host {access.service}", "all calls to it are denied")
-    return replace(config, router=replace(config.router, routes=_DENY_ALL, tcp_routes=(CLOSE,)))
+    name = DENIED_PREFIX + access.service
+    routes = RouteTable((VirtualHost((Rule(DirectResponse(DENIED_STATUS), name=name),)),))
+    return replace(config, router=replace(config.router, routes=routes, tcp_routes=(replace(CLOSE, name=name),)))
 
 
 def _with_stable_names(builder: Builder, listener: OutboundListener, config: ListenerConfig) -> ListenerConfig:

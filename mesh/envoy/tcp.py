@@ -9,7 +9,7 @@ from mesh.envoy.listeners import stat_prefix
 from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import token_bucket
-from mesh.envoy.telemetry import logging_fields
+from mesh.envoy.telemetry import DENIED_PREFIX, destination_filter, logging_fields, logs_destination
 from mesh.proxy.failover import SPARE_ATTEMPTS_MAX
 from mesh.proxy.http_exchange import RELAY_IDLE_TIMEOUT_S
 from mesh.proxy.retry import BACKOFF_BASE_S, BACKOFF_MAX_S, CONNECT_ATTEMPTS_MAX
@@ -55,7 +55,11 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
         ),
     }
     proxy = extension("envoy.filters.network.tcp_proxy", "filters.network.tcp_proxy.v3.TcpProxy", fields)
-    return [*_rate_limit(builder, config), proxy]
+    names = [str(one["name"]) for one in clusters]
+    if rule is not None and not shares and rule.name.startswith(DENIED_PREFIX):
+        names = [rule.name]
+    marks = [destination_filter(names)] if logs_destination(builder, config) else []
+    return [*_rate_limit(builder, config), *marks, proxy]
 
 
 def _attempts(targets: Sequence[TargetConfig]) -> Json:

@@ -9,13 +9,20 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.operators import WITHOUT_QUERY, envoy_format
 from mesh.envoy.proto import extension
 from mesh.envoy.resources import Json
+from mesh.envoy.route_policies import added_header
 from mesh.proxy.access_log.formats import JSON_PRESETS, TEXT_PRESETS
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxyconfig.listener import ListenerConfig
 
 LOG_KEY_HEADER: Final = "x-mesh-log-key"
-# The callers of an `inbound` listener have mesh certificates, and those of an `anonymous` one have none.
-LogName = Literal["inbound", "anonymous", "outbound", "edge"]
+# The callers of an `inbound` listener have mesh certificates, and those of an `anonymous` one have none. The same goes
+# for a gateway's `meshed` and `edge` chains, whose calls are outbound as well.
+LogName = Literal["inbound", "anonymous", "outbound", "meshed", "edge"]
+# Envoy logs a call's cluster only if it has chosen an endpoint. For other calls, the cluster is in a request's dynamic
+# metadata or a connection's filter state, under this key. A custom tag with a format string would be simpler, but older
+# Envoys reject it. A literal tag would give each cluster its own log stream.
+DESTINATION_KEY: Final = "mesh.destination"
+DENIED_PREFIX: Final = "denied:"  # with an external host, the name of the route that denies the calls to it
 
 _AGENT_CLUSTER: Final = "local_agent"  # in the bootstrap
 _BATCH_BYTES: Final = 256 * 1024  # some 300 entries; Envoy also sends them once a second
@@ -27,6 +34,17 @@ _HAS_CERTIFICATE: Final = {
         {"expression": "has(connection.uri_san_peer_certificate)"},
     )
 }
+_CLUSTER_HEADER: Final = "x-mesh-unserved-cluster"  # exists only between a local reply and `UNSERVED_FILTER`
+UNSERVED_MAPPER: Final[Json] = {
+    "filter": {"response_flag_filter": {"flags": ["UH", "UO"]}},
+    "headers_to_add": [added_header(_CLUSTER_HEADER, "%UPSTREAM_CLUSTER%")],
+}
+_TO_METADATA: Final = {"metadata_namespace": DESTINATION_KEY, "key": "cluster"}
+UNSERVED_FILTER: Final = extension(
+    "unserved_cluster",
+    "filters.http.header_to_metadata.v3.Config",
+    {"response_rules": [{"header": _CLUSTER_HEADER, "on_header_present": _TO_METADATA, "remove": True}]},
+)
 _STREAMS: Final = {"/dev/stdout": "Stdout", "/dev/stderr": "Stderr", "otlp": "Stdout"}
 
 
@@ -41,23 +59,41 @@ def logging_fields(builder: Builder, config: ListenerConfig) -> Json:
             logs[0]["filter"] = {"log_type_filter": {"types": ["TcpConnectionEnd"]}}
         elif stats.logged_statuses is not None:
             logs[0]["filter"] = _status_filter(stats.logged_statuses)
-    if builder.options.log_key and config.router.sni_routing is None:  # the sidecars count a mesh gateway's calls
+    if _logs_to_agent(builder, config):
         logs.append(_agent_log(builder.options.log_key, name, http=http))
         if not http and name == "inbound":
             logs[-1]["filter"] = _HAS_CERTIFICATE
-        if not http and name == "outbound":  # a connection may stay open for days
+        if not http and stats.direction == "outbound":  # a connection may stay open for days
             fields["access_log_options"] = {"flush_access_log_on_connected": True}
     return {**fields, "access_log": logs} if logs else {}
+
+
+def _logs_to_agent(builder: Builder, config: ListenerConfig) -> bool:
+    return bool(builder.options.log_key) and config.router.sni_routing is None  # sidecars count a mesh gateway's calls
+
+
+def logs_destination(builder: Builder, config: ListenerConfig) -> bool:
+    """Return whether the agent counts a listener's calls by their destination."""
+    return _logs_to_agent(builder, config) and config.stats.direction == "outbound"
+
+
+def destination_filter(names: Iterable[str]) -> Json:
+    """Return the network filter that logs the clusters of a TCP proxy, or the name of its denying route."""
+    text = {"text_format_source": {"inline_string": "\n".join(names).replace("%", "%%")}}
+    state = {"object_key": DESTINATION_KEY, "factory_key": "envoy.string", "format_string": text}
+    return extension("destination", "filters.network.set_filter_state.v3.Config", {"on_new_connection": [state]})
 
 
 def _log_name(config: ListenerConfig) -> LogName:
     if config.stats.direction == "inbound":
         return "anonymous" if config.tls is None else "inbound"
-    return "outbound" if config.http.edge is None or config.protocol != "http" else "edge"
+    if config.is_chain:
+        return "edge" if config.tls is None else "meshed"
+    return "outbound"
 
 
 def _agent_log(key: str, name: LogName, *, http: bool) -> Json:
-    common = {
+    common: Json = {
         "log_name": name,
         "transport_api_version": "V3",
         "buffer_size_bytes": _BATCH_BYTES,
@@ -67,6 +103,7 @@ def _agent_log(key: str, name: LogName, *, http: bool) -> Json:
         },
     }
     if not http:
+        common["filter_state_objects_to_log"] = [DESTINATION_KEY]
         kind = "access_loggers.grpc.v3.TcpGrpcAccessLogConfig"
         return extension("envoy.access_loggers.tcp_grpc", kind, {"common_config": common})
     fields = {

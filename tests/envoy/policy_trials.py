@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import select
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
@@ -15,12 +16,14 @@ from mesh.envoy.telemetry import LOG_KEY_HEADER
 from mesh.model.intention import MODE_KEY
 from tests.envoy.harness import GRPC_PORT, SETTINGS, envoys
 from tests.interop.envoy_logs import Backend
+from tests.support.istio_gateways import manifest
 from tests.support.needs import needs
 from tests.support.processes import AgentProcess, wait_until
 
 pytestmark = needs("envoy")
 
 API, DB, LIMIT_S = 9001, 9002, 60.0
+UPSTREAMS = {"api": API, "db": DB, "slow": 9003, "gone": 9004, "lost": 9005, "web.example": 9006, "tcp.example": 9007}
 
 
 def respond(peer):
@@ -61,20 +64,33 @@ def mesh(tmp_path_factory):
         agent.wait_ready()
         log = {"Enabled": True, "Type": "file", "Path": str(folder / "access.log")}
         agent.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": log})
-        agent.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
+        for name in ("api", "slow", "gone", "gone-too"):
+            agent.put("/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
+        splits = [{"Weight": 50, "Service": name} for name in ("gone", "gone-too")]
+        agent.put("/v1/config", {"Kind": "service-splitter", "Name": "gone", "Splits": splits})
         permissions = [{"Action": "allow", "HTTP": {"PathRegex": "/(200|500).*"}}]
         intend(agent, "api", {"Name": "web", "Permissions": permissions})
         intend(agent, "db", {"Name": "web", "Action": "allow"})
+        deny_external_hosts(agent)
         proxy = {"local_service_address": "127.0.0.1", "config": {"owner": "external"}}
         agent.register("api", api.port, sidecar_port=21000, proxy=proxy)
         agent.register("db", db.port, sidecar_port=21001, proxy=proxy)
-        agent.register("web", 1, sidecar_port=21002, proxy=proxy, upstreams={"api": API, "db": DB})
+        agent.register("web", 1, sidecar_port=21002, proxy=proxy, upstreams=UPSTREAMS)
         running = stack.enter_context(envoys(folder))
         running.run((agent, name) for name in ("api", "db", "web"))
         wait_until(lambda: status(agent, "/200/ready") == 200, timeout_s=LIMIT_S, why=agent.log.read_text)
         yield SimpleNamespace(agent=agent, envoys=running, spans=spans, log=folder / "access.log")
         running.assert_no_nacks()
         assert "Traceback" not in agent.log.read_text()
+
+
+def deny_external_hosts(agent):
+    for host, protocol in (("web.example", "HTTP"), ("tcp.example", "TCP")):
+        ports = [{"number": 18999, "name": "main", "protocol": protocol}]
+        spec = {"hosts": [host], "ports": ports, "endpoints": [{"address": agent.address}]}
+        entry = json.dumps(manifest("ServiceEntry", protocol.lower(), spec))
+        assert agent.request("PUT", "/v1/resources", entry.encode())[0] == 200
+        intend(agent, host, {"Name": "web", "Action": "deny"})
 
 
 def intend(agent, service, *sources):
@@ -108,6 +124,27 @@ def connect(agent):
 
 def read(agent, path, field):
     return json.loads(agent.get(path) or b"{}").get(field, ())
+
+
+def send(agent, upstream, headers=""):
+    """Send a request to an upstream, and return the start of the response, or b"" if the connection is closed."""
+    with (
+        contextlib.suppress(ConnectionError),
+        socket.create_connection((agent.address, UPSTREAMS[upstream]), LIMIT_S) as sock,
+    ):
+        sock.sendall(f"POST / HTTP/1.1\r\nhost: {upstream}\r\ncontent-length: 0\r\n{headers}\r\n".encode())
+        return sock.recv(4096)
+    return b""
+
+
+def call_unserved(agent):
+    """Call the upstreams that have no endpoints or are denied, and return the responses."""
+    responses = [send(agent, name) for name in ("gone", "lost", "web.example", "tcp.example")]
+    return b"".join((*responses, send(agent, "gone", "content-type: application/grpc\r\n")))
+
+
+def edges_with(agent, field):
+    return {(one["Destination"], one["Protocol"]) for one in read(agent, "/v1/mesh/traffic", "Edges") if one[field]}
 
 
 def shown(mesh, service, path):
@@ -150,6 +187,7 @@ def test_the_graph_the_targets_and_the_dry_runs_include_envoy(mesh):
             status(agent, requested)
         with socket.create_connection((agent.address, DB), LIMIT_S) as sock:
             echoes(sock)
+        call_unserved(agent)  # the graph changes every 10 s, so this spares the next test a wait
         return read(agent, path, field)
 
     def targets():
@@ -161,7 +199,7 @@ def test_the_graph_the_targets_and_the_dry_runs_include_envoy(mesh):
         return {(one["Source"], one["Path"], one["Allowed"] > 0) for service in found for one in service["Edges"]}
 
     def graph():
-        edges = read(agent, "/v1/mesh/traffic", "Edges")
+        edges = [one for one in read(agent, "/v1/mesh/traffic", "Edges") if one["Destination"] in ("api", "db")]
         return {
             (one["Source"], one["Destination"], one["Protocol"]) for one in edges if one["Denied"] and one["Requests"]
         }
@@ -175,6 +213,53 @@ def test_the_graph_the_targets_and_the_dry_runs_include_envoy(mesh):
 
     wait_until(has_denied_connection, timeout_s=LIMIT_S)
     wait_until(lambda: graph() == {("web", "api", "http"), ("web", "db", "tcp")}, timeout_s=LIMIT_S, why=graph)
+
+
+def test_calls_that_reach_no_endpoint_count_as_failed_or_denied(mesh):
+    agent = mesh.agent
+
+    def is_counted():
+        assert b"x-mesh" not in call_unserved(agent)
+        has_failed = edges_with(agent, "Failed") >= {("gone", "http"), ("gone-too", "http"), ("lost", "tcp")}
+        return has_failed and edges_with(agent, "Denied") >= {("web.example", "http"), ("tcp.example", "tcp")}
+
+    wait_until(is_counted, timeout_s=LIMIT_S, why=lambda: read(agent, "/v1/mesh/traffic", "Edges"))
+
+    def targets():
+        return [(one["Requests"], one["Errors"]) for one in read(agent, "/v1/connect/targets/gone", "Targets")]
+
+    assert targets()
+    assert all(requests == errors for requests, errors in targets())
+
+
+def test_a_request_that_its_client_cancels_is_no_error_of_the_target(mesh):
+    agent = mesh.agent
+    with contextlib.ExitStack() as stack:
+        arrived, notifier = (stack.enter_context(one) for one in socket.socketpair())
+
+        def stall(peer):
+            peer.read_head()
+            notifier.send(b"x")
+            peer.read(1)
+
+        backend = stack.enter_context(contextlib.closing(Backend(stall)))
+        intend(agent, "slow", {"Name": "web", "Action": "allow"})
+        agent.register("slow", backend.port, sidecar_port=21003, proxy={"local_service_address": "127.0.0.1"})
+
+        def cancel():
+            with socket.create_connection((agent.address, UPSTREAMS["slow"]), LIMIT_S) as sock:
+                sock.sendall(b"GET / HTTP/1.1\r\nhost: slow\r\n\r\n")
+                return arrived in select.select([arrived, sock], [], [], LIMIT_S)[0] and arrived.recv(1)
+
+        def targets():
+            return read(agent, "/v1/connect/targets/slow", "Targets")
+
+        # The requests before the sidecar is ready are errors.
+        wait_until(
+            lambda: cancel() and any(one["Errors"] < one["Requests"] for one in targets()),
+            timeout_s=LIMIT_S,
+            why=targets,
+        )
 
 
 def test_audit_mode_allows_a_request_and_logs_its_caller(mesh):

@@ -45,6 +45,7 @@ from mesh.traffic.route import (
     WeightedTarget,
 )
 from mesh.traffic.tcp_route import TcpRule
+from tests.support import envoy_peer
 from tests.support.envoy_static import serving
 from tests.support.external_servers import ExternalCa, ExternalServer
 from tests.support.http2_peers import connect
@@ -64,6 +65,13 @@ SERVER, CLIENT = CA.issue(NAME, "localhost"), CA.issue("client.example.test")
 HOST = loopback_address()
 PORTS = {"local": 21001, "west": 21002, "forged": 21003, "dead": 21004}  # of the callees' sidecars
 ECHO = WeightedTarget("a")
+HTTP_OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+HTTP2 = {"@type": f"type.googleapis.com/{HTTP_OPTIONS}", "explicitHttpConfig": {"http2ProtocolOptions": {}}}
+PROTOCOL_OVERRIDES = {  # of clusters with mTLS
+    "default-http1": {},
+    "deprecated-http2": {"http2ProtocolOptions": {}},
+    "typed-http2": {"typedExtensionProtocolOptions": {HTTP_OPTIONS: HTTP2}},
+}
 
 
 def callee(authority, name, app, admin=None):
@@ -168,7 +176,16 @@ def listeners(servers):
         },
         "overridden": {"target": plain("overridden", a)},
     }
+    for name in PROTOCOL_OVERRIDES:
+        aging = meshed("local", pool=PoolPolicy(age_max_s=0.2), http2="always" if name.endswith("2") else "never")
+        fields[name] = {"target": replace(aging, sni=f"{name}.mesh")}
     return {name: {"protocol": "http", **own} for name, own in fields.items()}
+
+
+def cluster_override(name, host, port, **fields):
+    address = {"socketAddress": {"address": host, "portValue": port}}
+    assignment = {"clusterName": "x", "endpoints": [{"lbEndpoints": [{"endpoint": {"address": address}}]}]}
+    return {"envoy_cluster_json": json.dumps({"name": name, "type": "STATIC", "loadAssignment": assignment, **fields})}
 
 
 class World:
@@ -199,14 +216,14 @@ def world(tmp_path_factory):
         callees = callee(HERE, "local", servers["a"], servers["b"]), callee(WEST, "west", servers["b"]), forged
         assert worker.configure(WorkerConfig(1, callees)) == Ack(1)
         fields = listeners(servers)
-        ports = dict(zip(fields, free_ports(len(fields)), strict=True))
+        ports = dict(zip((*fields, "admin"), free_ports(len(fields) + 1), strict=True))
         outbound = [OutboundListener("127.0.0.1", ports[name], **own) for name, own in fields.items()]
-        address = {"socketAddress": {"address": servers["b"].address, "portValue": servers["b"].port}}
-        assignment = {"clusterName": "x", "endpoints": [{"lbEndpoints": [{"endpoint": {"address": address}}]}]}
-        override = json.dumps({"name": "mine", "type": "STATIC", "loadAssignment": assignment})
-        options = Options(upstream_configs={ports["overridden"]: {"envoy_cluster_json": override}})
+        overrides = {ports["overridden"]: cluster_override("mine", servers["b"].address, servers["b"].port)}
+        for name, own in PROTOCOL_OVERRIDES.items():
+            overrides[ports[name]] = cluster_override(name, HOST, PORTS["local"], **own)
+        options = Options(upstream_configs=overrides)
         sidecar = HERE.sidecar("web", outbound=outbound, remote_bundles=BUNDLES, locality="r/a")
-        stack.enter_context(serving(folder, sidecar, options))
+        stack.enter_context(serving(folder, sidecar, options, admin_port=ports["admin"]))
         yield World(ports, servers)
 
 
@@ -225,6 +242,17 @@ def world(tmp_path_factory):
 )
 def test_requests_reach_the_expected_server(world, name, server):
     assert world.reached(name) == {server}
+
+
+@pytest.mark.parametrize("name", PROTOCOL_OVERRIDES)
+def test_an_overridden_cluster_replaces_old_mtls_connections_and_keeps_its_protocol(world, name):
+    with contextlib.closing(envoy_peer.Peer(world.ports[name], world.ports["admin"])) as envoy:
+
+        def counters():
+            return envoy.counters(f"cluster.{name}.mesh.upstream_cx_")
+
+        wait_until(lambda: world.get(name)[0] == 200 and counters()["max_duration_reached"], why=counters)
+        assert [one for one in ("http1", "http2") if counters()[f"{one}_total"]] == [name[-5:]]
 
 
 @pytest.mark.parametrize("name", ["failover", "tcp"])

@@ -4,7 +4,7 @@ import contextlib
 
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
-from tests.support.envoy_peer import running
+from tests.support.envoy_peer import endpoint, running
 
 AGENT_CLUSTER = {"name": "local_agent", "type": "STATIC", "load_assignment": {"cluster_name": "local_agent"}}
 
@@ -37,9 +37,10 @@ def static_configuration(resources):
 
 
 @contextlib.contextmanager
-def serving(directory, sidecar, options=None):
+def serving(directory, sidecar, options=None, *, admin_port=0):
     """Run an Envoy as this sidecar, whose sockets must be on 127.0.0.1. Yield its resources."""
     resources = render(sidecar, options or Options())
     ports = sorted(key.port for key in sidecar.sockets if key.address == "127.0.0.1")
-    with running(directory, static_configuration(resources), ports):
+    admin = {"admin": endpoint(admin_port)} if admin_port else {}
+    with running(directory, static_configuration(resources) | admin, ports):
         yield resources

@@ -296,9 +296,14 @@ def test_an_overridden_cluster_keeps_its_name_and_its_mtls():
     own, given = sidecar(target("api")), '{"name": "mine", "connectTimeout": "1s", "transportSocket": {"name": "raw"}}'
     clusters = render(own, Options(upstream_configs={9000: {"envoy_cluster_json": given}})).clusters
     socket = render(own, Options()).clusters[name_of("api")]["transport_socket"]
-    assert clusters == {
-        name: {"name": name, "connect_timeout": "1s", "transport_socket": socket} for name in (name_of("api"), "mine")
+    kind = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
+    options = {
+        "@type": f"type.googleapis.com/{kind}",
+        "explicit_http_config": {"http_protocol_options": {}},
+        "common_http_protocol_options": {"max_connection_duration": "3600s"},
     }
+    kept = {"transport_socket": socket, "typed_extension_protocol_options": {kind: options}}
+    assert clusters == {name: {"name": name, "connect_timeout": "1s", **kept} for name in (name_of("api"), "mine")}
 
 
 @pytest.mark.parametrize(("own", "kept"), [(None, "60s"), ("0s", "60s"), ("600s", "60s"), ("1.5s", "1.5s")])
@@ -317,9 +322,8 @@ def test_an_overridden_cluster_keeps_the_age_limit_of_its_mtls_connections(form,
         return {"typed_extension_protocol_options": {kind: forms[form]}}
 
     given = {"envoy_cluster_json": cluster({"idle_timeout": "5s", "max_connection_duration": own})}
-    proxy = sidecar(target("api"))
-    proxy = replace(proxy, outbound=(replace(proxy.outbound[0], protocol="http"),))
-    found = render(proxy, Options(upstream_configs={9000: given}, mtls_age_max_s=60.0)).clusters[name_of("api")]
+    options = Options(upstream_configs={9000: given}, mtls_age_max_s=60.0)
+    found = render(sidecar(target("api")), options).clusters[name_of("api")]
     assert found == found | cluster({"idle_timeout": "5s", "max_connection_duration": kept})
 
 
