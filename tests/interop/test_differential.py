@@ -54,7 +54,11 @@ def compare(routes, play, conversation_of):
         for route in ADDED:
             for one, expected, seen in zip(conversations, direct, play(routes[route], conversations), strict=True):
                 assert expected.get("request ended") or one.ending == "deadline", (one.seed, expected)
-                found += [f"seed {one.seed} ({one.ending}): {text}" for text in differences(route, expected, seen)]
+                texts = list(differences(route, expected, seen))
+                # Envoy, the reference, rarely misses that an HTTP/1.1 client has closed. Mesh gets no second attempt.
+                if texts and route == "envoy":
+                    texts = list(differences(route, expected, *play(routes[route], [one])))
+                found += [f"seed {one.seed} ({one.ending}): {text}" for text in texts]
     assert not found, "\n".join(found)
 
 
