@@ -146,6 +146,9 @@ class Connection(Watched):
         if mask & (READABLE | HANG_UP):
             if self._paused:
                 self._stop_reports(mask)
+            elif self.saw_eof and mask & HANG_UP:
+                self._read()  # after the peer's FIN, a read does not report its reset
+                self._stop_reports(mask)
             else:
                 self._read()
 
@@ -167,9 +170,7 @@ class Connection(Watched):
             # buffered, writing it detects the error.
             if self._out:
                 self._flush()
-            if not self.closed and not self._suspended:
-                self._suspended = True
-                self.reactor.suspend(self.descriptor)
+            self._suspend()
         else:
             self._set_interest(self._interest & ~READABLE)
 

@@ -35,6 +35,12 @@ class Watched(Timed):
             self._interest = interest
             self._report_anew()
 
+    def _suspend(self) -> None:
+        """Stop all events, including hang-ups."""
+        if not (self._suspended or self.closed):
+            self._suspended = True
+            self.reactor.suspend(self.descriptor)
+
     def _report_anew(self) -> None:
         """Register the event mask again, which makes the reactor recheck the socket's readiness."""
         if not (self._suspended or self.closed):
