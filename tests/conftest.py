@@ -1,6 +1,5 @@
 """Settings and hooks for all tests."""
 
-import gc
 import os
 import sys
 from collections.abc import Generator
@@ -27,17 +26,6 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, py
     if report.skipped and call.excinfo is not None and "CI" in os.environ:
         report.outcome, report.longrepr = "failed", f"may not skip in CI: {call.excinfo.value}"
     return report
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection() -> Generator[None, object, object]:
-    """Keep the garbage collector away from the imported modules and the collected tests, which stay until the end."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.freeze()
-        gc.enable()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
