@@ -27,6 +27,7 @@ Permissions = tuple[int, ...]
 
 ACLS_DISABLED: Final = 401
 CONNECT_DISABLED: Final = "Connect must be enabled"  # in the body of an error
+INTENTIONS_PATH: Final = "/v1/connect/intentions"
 ABSENT_KEY: Final = f"{MIRROR_KEY_PREFIX}absent"  # its 404 has the index of the whole store, without a scan of it
 _BLOCK_CHARS: Final = 1 << 18
 _DENY: Final = re.compile(r'[=:]\s*"deny"', re.IGNORECASE)
@@ -136,7 +137,7 @@ def read_entries(cluster: Cluster, kind: str, missing: set[str] | None = None) -
 def _intentions(consul: Cluster) -> tuple[list[Body], int]:
     """Return the intentions and the list's index, because deleting an intention changes no ModifyIndex."""
     try:
-        response = consul.call("GET", "/v1/connect/intentions")
+        response = consul.call("GET", INTENTIONS_PATH)
     except ApiError as error:
         if CONNECT_DISABLED not in error.body:
             raise

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from typing import Final
 
 from agent.migrate.cluster import Cluster
+from agent.migrate.source import INTENTIONS_PATH
 from mesh.errors import Refused
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX
 
 PAUSE_KEY: Final = f"{MIRROR_KEY_PREFIX}paused"
-INTENTIONS_PATH: Final = "/v1/connect/intentions"
 
 Indexes = Mapping[str, int]
 """The index of Consul's response for each of some paths."""

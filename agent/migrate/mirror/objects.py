@@ -15,13 +15,13 @@ import msgspec
 from agent.api.acl.imports import NOT_UPDATABLE
 from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.exclusions import read_exclusions
-from agent.migrate.mirror.history import INTENTIONS_PATH, Indexes, pause, record_indexes, require_unpaused
+from agent.migrate.mirror.history import Indexes, pause, record_indexes, require_unpaused
 from agent.migrate.mirror.key_tree import KeyTree
 from agent.migrate.mirror.lock import Term
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.streams import Pass
 from agent.migrate.receipts import read_receipts
-from agent.migrate.source import ABSENT_KEY, key_names, read_index, read_items, read_node
+from agent.migrate.source import ABSENT_KEY, INTENTIONS_PATH, key_names, read_index, read_items, read_node
 from agent.migrate.target import delete_items, write_items
 from agent.migrate.target.entries import restricts_calls
 from agent.migrate.target.keys import LOCKED
