@@ -530,14 +530,15 @@ def test_a_request_that_waits_for_a_new_connection_takes_the_one_that_is_free_fi
     answer(again, first)
 
 
-def test_who_connects_and_says_nothing_has_not_failed_to_shake_hands(pair):
+def test_a_connection_that_closes_without_data_is_not_a_failed_handshake(pair):
     hops = pair.hops()
-    for said in (b"", b"\x16\x03\x01"):
+    for sent, failures in ((b"", 0), (b"\x16\x03\x01", 1)):
         before = pair.worker.counter("envoy_listener_ssl_connection_error")
-        with socket.create_connection((hops.address, hops.inbound_port)) as sock:
-            sock.sendall(said)
-        hops.tls_client()  # newcomers are served in turn
-        assert pair.worker.counter("envoy_listener_ssl_connection_error") == before + bool(said)
+        with socket.create_connection((hops.address, hops.inbound_port), TIMEOUT_S) as sock:
+            sock.sendall(sent)
+            sock.shutdown(socket.SHUT_WR)
+            assert sock.recv(1) == b""  # the worker counts in the same turn in which it closes
+        assert pair.worker.counter("envoy_listener_ssl_connection_error") == before + failures
 
 
 def test_a_request_waits_for_a_connection_that_nobody_needs_any_more_rather_than_for_another_new_one(pair):
