@@ -137,7 +137,9 @@ def test_one_byte_at_a_time(pair):
     for value in request:
         client.send(bytes((value,)))
     app = hops.app()
-    assert app.read_until(b"\r\n0\r\n\r\n").replace(b"\r\n", b"").endswith((b"3abc0", b"1a1b1c0"))
+    head, body = app.read_message()  # each read of a sidecar may become a chunk of its own
+    assert b"\r\ntransfer-encoding: chunked\r\n" in head
+    assert body == b"abc"
     for value in OK:
         app.send(bytes((value,)))
     assert client.read_message()[1] == b"ok"

@@ -138,11 +138,15 @@ def test_a_call_has_the_time_that_it_asks_for_and_the_application_is_told(pair):
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], None))
     client = client_of(hops)
+    lasting = client.call(b"/a/b", (b"grpc-timeout", b"30S"))  # a short one may expire before it is forwarded
+    while not client.answers[lasting].body:
+        client.events()
+    assert 0 < read_timeout_s(app.requests[0][b"grpc-timeout"]) <= 30
     began = time.monotonic()
     answer = client.answer(client.call(b"/a/b", (b"grpc-timeout", b"300m")))
     assert answer.grpc_status == b"4"
     assert time.monotonic() - began > 0.25
-    assert 0 < read_timeout_s(app.requests[0][b"grpc-timeout"]) <= 0.3
+    assert all(read_timeout_s(request[b"grpc-timeout"]) <= 0.3 for request in app.requests[1:])
 
 
 @pytest.mark.parametrize(

@@ -61,8 +61,8 @@ def test_an_expired_client_is_refused(pair):
 def test_a_connection_lasts_no_longer_than_its_clients_certificate(pair):
     hops = pair.hops()
     hops.serve()
-    leaf = pair.authority.leaf("web", not_after_s=time.time() + 2)
     ends_at = int(time.time()) + 3  # certificates count whole seconds
+    leaf = pair.authority.leaf("web", not_after_s=ends_at)
     client = hops.tls_client(leaf=leaf)
     client.send(GET)
     assert client.read_message()[1] == b"ok"

@@ -51,7 +51,8 @@ def test_the_server_name_and_the_port_select_mtls(name, direct, redirected):
 
 
 @pytest.mark.parametrize("name", [SIDECAR_NAME, None, "api"])
-async def test_sidecars_and_native_clients_keep_their_identity(world_of, name):
+async def test_sidecars_and_native_clients_keep_their_identity(mock_clock, world_of, name):
+    """The clock stands still, because a client that is silent for SERVER_FIRST_S counts as plaintext."""
     world = world_of(protocol="tcp", mtls="permissive", **ONLY_WEB)
     client = trio.SSLStream(await world.connect(PUBLIC_PORT), mesh_context(), server_hostname=name)
     await client.send_all(b"hello")

@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from mesh.proxy.sidecar_config import EndpointConfig
+from tests.support.socket_peers import TIMEOUT_S
 
 SIZES = (1, 100, 1448, 16_384, 65_536, 300_000)  # of pieces, at most
 
@@ -72,6 +73,7 @@ def fill(peer):
             piece = rng.randbytes(65_536)
             sent += piece[: peer.sock.send(piece)]
     except TimeoutError:
+        peer.sock.settimeout(TIMEOUT_S)
         return bytes(sent)
 
 

@@ -3,7 +3,6 @@
 import contextlib
 import socket
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -248,8 +247,9 @@ def test_an_address_of_a_name_may_be_called_at_its_port(world):
     world.serve(mesh_only=True, outside=((name, 9000),))
     with listen(OUTSIDE, 9000) as outside:
         while "outside" not in world.outcomes():  # until the name has been looked up
+            decided = world.outcomes()
             client = world.dial(OUTSIDE, 9000)
-            time.sleep(0.01)
+            wait_until(lambda decided=decided: world.outcomes() != decided)  # so that only the last one is relayed
         client.send(b"hello")
         assert world.accept(outside).read(5) == b"hello"
         assert world.dial(OUTSIDE, 9001).at_end()

@@ -364,18 +364,21 @@ def test_a_more_urgent_drain_ends_the_one_before(own, by_signal):
 def test_a_draining_worker_answers_one_more_request_on_an_idle_connection(own):
     hops = own.hops()
     hops.serve()
-    client, idle = hops.tls_client(), hops.tls_client()
+    client, idle = hops.tls_client(), hops.client()
     for peer in (client, idle):
         peer.send(GET)
         assert peer.read_message()[1] == b"ok"
-    assert own.worker.ask(Drain(30.0, idle_s=1.0)) == Ack(own._version)
+    assert own.worker.ask(Drain(60.0, idle_s=10.0, outbound_s=50.0)) == Ack(own._version)  # inbound only
     assert own.worker.ping().draining  # it was asked before; now it does
     client.send(GET)
     head, body = client.read_message()
     assert body == b"ok"
     assert b"connection: close" in head
     assert client.at_end()
-    assert idle.at_end()  # nothing came within its second
+    client.close()
+    assert own.worker.ask(Drain(30.0, idle_s=0.05)) == Ack(own._version)
+    assert idle.at_end()  # no request arrived within `idle_s`
+    idle.close()
     assert own.worker.process.wait(5) == 0
     hops.close()
 

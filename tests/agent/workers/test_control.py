@@ -44,7 +44,7 @@ async def pair(tmp_path, nursery):
         yield client, worker
 
 
-async def test_call_after_a_cancelled_one_gets_its_own_reply(pair, nursery):
+async def test_call_after_a_cancelled_one_gets_its_own_reply(autojump_clock, pair, nursery):
     client, worker = pair
     with trio.move_on_after(0.05):
         await client.call(Configure(EMPTY), timeout_s=5)
@@ -94,7 +94,7 @@ async def test_bytes_that_are_no_reply_end_the_connection(pair, data):
         await client.over.wait()
 
 
-async def test_calls_are_limited(pair, monkeypatch):
+async def test_calls_are_limited(autojump_clock, pair, monkeypatch):
     monkeypatch.setattr("agent.workers.control_client.CALLS_MAX", 2)
     client, _worker = pair
     for _ in range(2):

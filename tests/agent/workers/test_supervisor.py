@@ -271,7 +271,9 @@ async def test_worker_that_cannot_start_is_an_error_with_a_reason(tmp_path, nurs
     await nursery.start(supervisor.run)
     with pytest.raises(Unreachable, match="no worker was ready"):
         await supervisor.configure(EMPTY)
-    assert any("the worker exited during startup" in record.message for record in caplog.records)
+    with trio.fail_after(20):  # the timeout may have expired before the process exited
+        while "the worker exited during startup" not in caplog.text:
+            await trio.sleep(0.02)
 
 
 async def test_replacement_and_leave_during_a_ping_are_no_errors(tmp_path, nursery, reaper, monkeypatch, caplog):
