@@ -28,7 +28,7 @@ class ApiError(MeshError):
 
 
 class Cluster:
-    """A client for one agent. `name` is "Consul" or "Mesh".
+    """A client for one agent. `name` is "Consul" or "Mesh", and `hint` ends the message of a failed connection.
 
     Its methods raise Unreachable without a response, ApiError for an error response, and PermissionDenied for a
     response that ACLs have filtered. A partial result is therefore never taken for a complete one.
@@ -37,10 +37,11 @@ class Cluster:
     while it replays its log, and an agent with `discovery_max_stale` asks any follower.
     """
 
-    def __init__(self, name: str, http: httpx.Client, defaults: Params | None = None) -> None:
+    def __init__(self, name: str, http: httpx.Client, defaults: Params | None = None, *, hint: str = "") -> None:
         self.name = name
         self.missing_kinds: dict[str, set[str]] = {}  # the kinds of config entries that each build of Consul rejected
         self._http = http
+        self._hint = hint
         self._defaults = {key: value for key, value in (defaults or {}).items() if key != "stale"}
         self._before_write: Callable[[], None] = lambda: None
 
@@ -94,4 +95,6 @@ class Cluster:
                 yield reply
         except httpx.HTTPError as error:
             reason = "timed out" if isinstance(error, httpx.TimeoutException) else str(error) or type(error).__name__
+            if self._hint and isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
+                reason = f"{reason}; {self._hint}"
             raise Unreachable(f"cannot reach {self} ({method} {shown}): {reason}") from error

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from agent.migrate.cluster import Cluster
 
 _TIMEOUT_S = 120.0
+_HINT = "check that the agent is running, and the values of {0}http-addr and {0}ca-file"
 
 # No environment variable applies: CONSUL_HTTP_ADDR and CONSUL_HTTP_TOKEN configure the connection to Mesh.
 _CONSUL_FLAGS = {
@@ -40,7 +41,7 @@ def connect_consul(timeout_s: float = _TIMEOUT_S) -> "Cluster":
     address = click.get_current_context().params.get("consul_http_addr")
     if not address:
         raise click.UsageError("specify the address of a Consul agent with -consul-http-addr")
-    return Cluster("Consul", http_client(address, timeout_s, prefix="consul-"))
+    return Cluster("Consul", http_client(address, timeout_s, prefix="consul-"), hint=_HINT.format("-consul-"))
 
 
 def connect_mesh(timeout_s: float = _TIMEOUT_S) -> "Cluster":
@@ -48,7 +49,7 @@ def connect_mesh(timeout_s: float = _TIMEOUT_S) -> "Cluster":
     from agent.cli.common.client import agent_address, default_params, http_client
     from agent.migrate.cluster import Cluster
 
-    return Cluster("Mesh", http_client(agent_address(), timeout_s), default_params())
+    return Cluster("Mesh", http_client(agent_address(), timeout_s), default_params(), hint=_HINT.format("-"))
 
 
 def process_name() -> str:

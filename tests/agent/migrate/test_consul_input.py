@@ -1,5 +1,7 @@
 """Input that `mesh migrate consul` rejects or reports without a cluster."""
 
+import socket
+
 import pytest
 from click.testing import CliRunner
 
@@ -57,3 +59,14 @@ def test_a_supported_configuration_passes(tmp_path):
 def test_exactly_one_source_is_needed(arguments):
     result = CliRunner().invoke(consul, arguments)
     assert (result.exit_code, "specify" in result.stderr) == (1, True)
+
+
+def test_an_unreachable_agent_is_reported_with_the_flag_for_its_address(tmp_path):
+    (tmp_path / "c.snap").write_bytes(archive_of(RECORDS))
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{not_listening.getsockname()[1]}"
+        result = CliRunner().invoke(consul, ["-snapshot", str(tmp_path / "c.snap"), "-http-addr", address])
+    assert result.exit_code == 1
+    assert "cannot reach Mesh" in result.output
+    assert "check that the agent is running, and the values of -http-addr" in result.output
