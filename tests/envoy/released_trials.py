@@ -5,6 +5,7 @@ import json
 import socket
 from pathlib import Path
 
+from tests.envoy.harness import GRPC_PORT, Envoy
 from tests.support.needs import needs_history
 from tests.support.processes import AgentProcess, wait_until
 from tests.support.socket_peers import Application, get
@@ -45,7 +46,12 @@ def served(agent: AgentProcess) -> set[str]:
 def test_only_nomads_sidecars_leave_the_workers_and_a_rollback_returns_all(tmp_path: Path) -> None:
     released = checkout("d954ec0b", tmp_path)
     server = AgentProcess("server", tmp_path, "-dev", checkout=released)
-    flags = (f"-retry-join={server.gossip_address}", "-retry-interval=1s", "-grpc-port=8502", "-proxy-workers=1")
+    flags = (
+        f"-retry-join={server.gossip_address}",
+        "-retry-interval=1s",
+        f"-grpc-port={GRPC_PORT}",
+        "-proxy-workers=1",
+    )
     client = AgentProcess("client", tmp_path, *flags, checkout=released)
 
     def restart_from(sources: Path) -> None:
@@ -62,7 +68,7 @@ def test_only_nomads_sidecars_leave_the_workers_and_a_rollback_returns_all(tmp_p
             agent.start()
             stack.callback(agent.kill_workers)
             stack.callback(agent.kill)
-        stack.enter_context(socket.create_server((client.address, 8502)))
+        port_in_use = stack.enter_context(socket.create_server((client.address, GRPC_PORT)))
         stack.callback(Application(client.address, API_PORT, name="api").stop)
         client.wait_ready()
         client.register("api", API_PORT, sidecar_port=21100)
@@ -72,13 +78,21 @@ def test_only_nomads_sidecars_leave_the_workers_and_a_rollback_returns_all(tmp_p
         restart_from(Path(__file__).parents[2])
         wait_for("pinned-job", "labelled", "taken")
         assert "the proxy job-sidecar-proxy is external" in client.log.read_text()
-        assert "cannot listen for xDS on port 8502" in client.log.read_text()
+        assert f"cannot listen for xDS on port {GRPC_PORT}" in client.log.read_text()
         assert b"no Envoy is connected" in client.get("/v1/agent/proxy/config?service=job")
         register(client)
         client.put("/v1/agent/proxy/owner/taken-sidecar-proxy", {"Owner": "external"})
         wait_for("pinned-job", "labelled")
         (row,) = json.loads(server.get("/v1/catalog/connect/pinned-job"))
         assert row["ServiceProxy"]["Config"] == {"owner": "worker"}
+
+        port_in_use.close()
+        restart_from(Path(__file__).parents[2])
+        envoy = Envoy(client, "taken", tmp_path)
+        stack.callback(envoy.kill)
+        wait_for("pinned-job", "labelled", "taken")
+        wait_until((client.data_dir / "served-proxies.json").exists)  # a file that the release does not know
+        envoy.kill()
 
         restart_from(released)
         wait_for(*CALLERS)
