@@ -49,6 +49,7 @@ contracts: $(VENV)/.ready  ## Check the import contracts
 # A file at a time, as tests of a running cluster build on each other, and in more processes than there are processors, as
 # they wait for much. Whoever looks for one failure adds ARGS="-n 0".
 AT_ONCE := -n $(shell expr $$(getconf _NPROCESSORS_ONLN) + 1) --dist loadfile --no-loadscope-reorder
+NO_TIMEOUT := -o faulthandler_timeout=0
 
 # Tests start thousands of processes. Where PYTHONDONTWRITEBYTECODE is set, each would compile the sources again.
 bytecode: $(VENV)/.ready
@@ -151,7 +152,7 @@ k8s-pods: k8s-setup
 	$(CLUSTER) $(IMAGE) $(TRIALS) tests/k8s/pods/*_trials.py $(ARGS)
 
 k8s-long: k8s-setup
-	$(CLUSTER) $(IMAGE) $(TRIALS) tests/k8s/long/*_trials.py $(ARGS)
+	$(CLUSTER) $(IMAGE) $(TRIALS) $(NO_TIMEOUT) tests/k8s/long/*_trials.py $(ARGS)
 
 conformance: $(VENV)/.ready $(K8S)/.installed $(GO)/.ready $(IMAGE)  ## Run the Gateway API's conformance suite on real pods (ARGS="gateway HTTPRouteWeight": some)
 	PATH="$(CURDIR)/$(GO)/bin:$$PATH" $(BIN)/python -m tests.k8s.conformance.prepare $(CONFORMANCE) $(IMAGE)
@@ -219,7 +220,7 @@ datacenters: bytecode  ## Try federation, peering and failover with real agents 
 	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/datacenters/*_trials.py $(ARGS)
 
 datacenters-long: bytecode
-	$(BIN)/python -m pytest -rsP tests/datacenters/long/*_trials.py $(ARGS)
+	$(BIN)/python -m pytest -rsP $(NO_TIMEOUT) tests/datacenters/long/*_trials.py $(ARGS)
 
 migrate: bytecode $(CONSUL)/.ready  ## Move a real Consul cluster to Mesh, and send requests through converted manifests
 	$(BIN)/python -m pytest -rs $(AT_ONCE) tests/migrate/*_trials.py $(ARGS)
