@@ -9,6 +9,7 @@ import threading
 
 import pytest
 
+from tests.support.processes import wait_until
 from tests.support.socket_peers import TIMEOUT_S
 
 GET = b"GET /path?q=1 HTTP/1.1\r\nHost: api\r\n\r\n"
@@ -512,8 +513,7 @@ def test_a_request_that_waits_for_a_new_connection_takes_the_one_that_is_free_fi
     opened = pair.worker.counter("envoy_cluster_upstream_cx_total")
     with socket.create_connection((hops.address, hops.app_port)):  # the one that may wait to be accepted
         second.send(GET)
-        while pair.worker.counter("envoy_cluster_upstream_cx_total") == opened:
-            pass
+        wait_until(lambda: pair.worker.counter("envoy_cluster_upstream_cx_total") > opened)
         for client in (first, second):
             answer(app, client)
             if client is first:
@@ -550,13 +550,11 @@ def test_a_request_waits_for_a_connection_that_nobody_needs_any_more_rather_than
     requests = pair.worker.counter("envoy_cluster_upstream_rq_total")
     with socket.create_connection((hops.address, hops.app_port)):  # the one that may wait to be accepted
         second.send(GET)
-        while pair.worker.counter("envoy_cluster_upstream_cx_total") == opened:
-            pass
+        wait_until(lambda: pair.worker.counter("envoy_cluster_upstream_cx_total") > opened)
         app.send(OK)  # which leaves the new connection to spare
         app.read_head()
         third.send(GET)
-        while pair.worker.counter("envoy_cluster_upstream_rq_total") < requests + 2:
-            pass
+        wait_until(lambda: pair.worker.counter("envoy_cluster_upstream_rq_total") >= requests + 2)
         assert pair.worker.counter("envoy_cluster_upstream_cx_total") == opened + 1
 
 
@@ -591,5 +589,4 @@ def test_whoever_comes_next_finds_a_connection_where_several_were_needed_at_once
     assert connections() == 2
     for client in clients:
         client.send(GET)
-    while connections() < 3:
-        pass
+    wait_until(lambda: connections() >= 3)
