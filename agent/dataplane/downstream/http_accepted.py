@@ -137,7 +137,8 @@ class HttpAccepted(Accepted):
 
     def start(self) -> None:
         """Wait for the first request."""
-        self.set_deadline(self.reactor.now + (EDGE_FIRST_REQUEST_S if self.acceptor.is_edge else KEEP_ALIVE_TIMEOUT_S))
+        wait_s = EDGE_FIRST_REQUEST_S if self.acceptor.is_edge else KEEP_ALIVE_TIMEOUT_S
+        self.set_deadline(self.reactor.now + (self.acceptor.last_idle_s or wait_s))
         self.monitor_peer(self.peer, self.acceptor.keepalive)
 
     def opened(self) -> None:

@@ -109,7 +109,7 @@ async def test_a_draining_worker_serves_a_connection_that_has_not_sent_its_clien
     world.edge.serve()
     stream = trio.SSLStream(await world.connect(world.edge.port), browser(), server_hostname="shop.example")
 
-    world.tables.drain(idle_s=1.0, inbound_only=True)
+    world.tables.drain(idle_s=60.0, inbound_only=True)
 
     assert world.tables.open_connections == 1
     with pytest.raises(ConnectionRefusedError):
@@ -117,6 +117,19 @@ async def test_a_draining_worker_serves_a_connection_that_has_not_sent_its_clien
     await stream.send_all(b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
     response, _ = await until_end(stream)
     assert response.startswith(b"HTTP/1.1 200")
+
+
+async def test_a_connection_that_opens_during_a_drain_is_closed_when_idle(autojump_clock, gateway_of):
+    world = gateway_of()
+    world.tables.apply(world.edge.config(world.edge.chain(tls=TLS)))
+    stream = trio.SSLStream(await world.connect(world.edge.port), browser(), server_hostname="shop.example")
+    world.tables.drain(idle_s=5.0, inbound_only=True)
+    await stream.do_handshake()
+    began = trio.current_time()
+
+    _, ended = await until_end(stream)
+
+    assert ended - began == pytest.approx(5.0, abs=SLACK_S)
 
 
 async def test_the_key_of_session_tickets_is_replaced(autojump_clock, gateway_of):
