@@ -318,10 +318,9 @@ def test_retries_follow_the_route_and_the_applications_headers(world):
 
 @pytest.mark.parametrize("name", ["routes", "until headers"])
 def test_a_request_that_times_out_is_not_retried(world, name):
-    path = "/stall"
-    before = [one["path"] for one in world.servers["a"].requests].count(path)
-    assert world.get(name, path)[0] == 504
-    assert [one["path"] for one in world.servers["a"].requests].count(path) <= before + 1
+    """The server may record a request after its timeout, so a header separates the cases."""
+    assert world.get(name, "/stall", x_case=name)[0] == 504
+    assert [one["headers"].get("x-case") for one in world.servers["a"].requests].count(name) <= 1
 
 
 def test_faults_mirrors_and_the_share_of_an_invalid_backend(world):

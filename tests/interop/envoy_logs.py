@@ -124,6 +124,10 @@ def both_logs(directory, ways, operators):
     ):
         reply = worker.configure(WorkerConfig(1, tuple(sidecars)))
         assert reply == Ack(1), reply
+        # Until Envoy has logged the probe of a TCP listener, that connection counts toward the circuit breaker.
+        for name, way in ways.items():
+            if not way.http:
+                _line(directory / f"{name}.theirs", 0)
         yield ask, read
 
 

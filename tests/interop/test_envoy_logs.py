@@ -2,7 +2,7 @@
 
 import contextlib
 import socket
-import time
+import threading
 
 import pytest
 
@@ -21,7 +21,7 @@ from mesh.traffic.route import (
     WeightedTarget,
 )
 from tests.interop.envoy_logs import Backend, Way, both_logs
-from tests.support.envoy_peer import HTTP
+from tests.support.envoy_peer import HTTP, LIMIT_S
 from tests.support.needs import needs
 from tests.support.socket_peers import Peer
 
@@ -115,9 +115,12 @@ def twice(peer):
         ask()(peer)
 
 
-def leave(peer):
-    peer.send(GET % b"")
-    time.sleep(0.05)  # so that the request is under way
+def leave_after(arrived):
+    def client(peer):
+        peer.send(GET % b"")
+        assert arrived.acquire(timeout=LIMIT_S), "the request did not reach the application"
+
+    return client
 
 
 def say_hello(peer):
@@ -154,6 +157,8 @@ def http_cases(port_of, dead_port):
     """By name: the way, the client, and operators in which we differ (docs/how-to/access-logs.md)."""
     ok = port_of(http(OK))
     bad, silent = port_of(http(BAD)), port_of(http(hang))
+    arrived = threading.Semaphore(0)
+    notifying = port_of(http(lambda peer: (arrived.release(), hang(peer))))
     tokens = {"token_bucket": {"max_tokens": 1, "fill_interval": "3600s"}, "stat_prefix": "r"}
     limiter = {**tokens, "filter_enabled": {"default_value": ALL}, "filter_enforced": {"default_value": ALL}}
     tea, only = DirectResponse(418, "tea"), (RouteMatch(path=PathMatch("exact", "/only")),)
@@ -227,7 +232,7 @@ def http_cases(port_of, dead_port):
         "closed": (Way(port_of(http(close))), ask(), reason),
         "reset": (Way(port_of(http(reset))), ask(), reason),
         "broken_off": (Way(port_of(http(break_off))), ask(), reason),
-        "left": (Way(silent), leave),
+        "left": (Way(notifying), leave_after(arrived)),
         "malformed": (Way(ok), ask(b"GET /a b HTTP/1.1\r\n\r\n"), "BYTES_SENT"),
         "abort": (
             Way(

@@ -174,12 +174,18 @@ def _statistics_policy(rng, **enforcing):
     )
 
 
-def _wait_for_tick(peer, name, marker):
-    """The host `marker` has been ejected: the tick takes it back. Who is ejected right after it."""
+def _wait_for_tick(peer, name, marker, since):
+    """Wait for the tick that restores the host `marker`, which was ejected after the time `since`.
+
+    Return the earliest possible time of that tick, and the ejection state of each host after it.
+    """
     deadline = time.monotonic() + LIMIT_S
-    while (ejected := _ejected(peer, name))[marker]:
+    while True:
+        polled_at = time.monotonic()
+        if not (ejected := _ejected(peer, name))[marker]:
+            return since, ejected
+        since = polled_at
         assert time.monotonic() < deadline, "no tick came"
-    return ejected
 
 
 def _batch_agrees(rng, peer, name, policy):
@@ -187,9 +193,9 @@ def _batch_agrees(rng, peer, name, policy):
     detector = OutlierDetector(policy, random.Random(1), lambda record: None, now=0.0)
     detector.endpoints_changed(map(str, range(HOSTS)))
     marker = HOSTS - 1
+    sent_at = time.monotonic()
     _send(peer, name, marker, "503")
-    _wait_for_tick(peer, name, marker)
-    began = time.monotonic()
+    began, _ = _wait_for_tick(peer, name, marker, sent_at)
     before = _counters(peer, name)
     for host in range(marker):
         bad = rng.random()
@@ -201,8 +207,10 @@ def _batch_agrees(rng, peer, name, policy):
     _tell(detector, marker, "503", 0.1, alive=True)
     if time.monotonic() - began > 0.7 * INTERVAL_S:
         return False
-    ejected = _wait_for_tick(peer, name, marker)
+    _, ejected = _wait_for_tick(peer, name, marker, began)
     after = _counters(peer, name)
+    if time.monotonic() - began > 1.7 * INTERVAL_S:  # a further tick may have restored the ejected hosts
+        return False
     detector.tick(INTERVAL_S)
     assert ejected == [detector.is_ejected(str(number)) for number in range(HOSTS)]
     ours = _counted(detector)

@@ -110,7 +110,7 @@ class World:
     """Both clusters, and a process that has the mirror's lock. `after_write` gets the path of each write to Mesh."""
 
     def __init__(self, http: httpx.Client) -> None:
-        self.fake = FakeConsul()
+        self.fake, self.url = FakeConsul(), http.base_url
         self.after_write = lambda path: None
         http.event_hooks["response"] = [self._on_response]
         transport = httpx.MockTransport(self.fake.respond)
@@ -154,6 +154,12 @@ class World:
             self.after_write(response.url.path)
 
 
+def mesh_client(url: httpx.URL | str) -> httpx.Client:
+    """Return a client with the management token."""
+    # Without TLS, loading the system's CA certificates would only take time.
+    return httpx.Client(base_url=url, headers={"X-Consul-Token": MESH_TOKEN}, timeout=60, trust_env=False, verify=False)
+
+
 @contextmanager
 def running_world() -> Iterator[World]:
     """Start a Mesh that enforces ACLs, with its state in memory."""
@@ -176,9 +182,7 @@ def running_world() -> Iterator[World]:
         serving.add_done_callback(lambda _: started.done() or started.set_exception(serving.exception()))
         port, token, scope = started.result()
         try:
-            url, headers = f"http://127.0.0.1:{port}", {"X-Consul-Token": MESH_TOKEN}
-            # Without TLS, loading the system's CA certificates would only take time.
-            with httpx.Client(base_url=url, headers=headers, timeout=60, trust_env=False, verify=False) as http:
+            with mesh_client(f"http://127.0.0.1:{port}") as http:
                 yield World(http)
         finally:
             token.run_sync_soon(scope.cancel)

@@ -5,12 +5,14 @@ from functools import partial
 import pytest
 import trio
 
+from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.exclusions import read_exclusions
 from agent.migrate.mirror.lock import read_lock
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.runner import Mirror
 from agent.migrate.mirror.status import wait_for_status
 from mesh.errors import Refused
+from tests.support.mirrors import mesh_client
 from tests.support.processes import wait_until
 
 
@@ -37,7 +39,6 @@ def test_status_compares_the_acl_mode_and_default_policy(world):
 async def test_the_lag_rises_during_a_failure_and_across_terms(world, monkeypatch):
     monkeypatch.setattr("agent.migrate.mirror.runner.HEARTBEAT_S", 0.01)
     world.lock.release()
-    world.fake.is_down = True
     lags = []
 
     def lag_has_risen(times):
@@ -55,9 +56,13 @@ async def test_the_lag_rises_during_a_failure_and_across_terms(world, monkeypatc
         world.mesh.call("PUT", "/v1/txn", steps)
         wait_until(partial(lag_has_risen, len(set(lags)) + 5))
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(Mirror(world.pair, "test", ["vault/"]).run, None)
-        await trio.to_thread.run_sync(watch)
-        nursery.cancel_scope.cancel()
+    # In a shared pool, httpcore can close a connection that another thread has just taken. Only the mirror retries.
+    with mesh_client(world.url) as http:
+        pair = Pair(world.consul, Cluster("Mesh", http), with_sidecars=False)
+        world.fake.is_down = True
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(Mirror(pair, "test", ["vault/"]).run, None)
+            await trio.to_thread.run_sync(watch)
+            nursery.cancel_scope.cancel()
     assert lags == sorted(lags)
     assert read_exclusions(world.mesh) == ["vault/"]
