@@ -1,4 +1,8 @@
-"""A blocking client for the HTTP API of either side of a migration. Threads may share it."""
+"""A blocking client for the HTTP API of either side of a migration.
+
+Threads that share it must retry after Unreachable: httpcore's pool can close a connection that another thread has just
+taken.
+"""
 
 import copy
 import re
