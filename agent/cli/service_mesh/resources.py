@@ -193,11 +193,25 @@ def _changed_lines(api: Api, reading: Reading) -> Iterator[tuple[str, list[Json]
 @click.command(cls=FreeCommand)
 @click.argument("words", nargs=-1, metavar="[KIND NAME... | KIND/NAME...]")
 @_files(required=False)
+@click.option(
+    "-except",
+    "keep",
+    multiple=True,
+    metavar="FILE",
+    help="With -f: keep the resources that this file or directory also names. May be repeated.",
+)
 @click.option("-dry-run", is_flag=True, help="Show the result without changing anything.")
 @click.option("-owner", default="", help="Delete everything of an owner that is gone, such as kubernetes/NAME.")
 @_flags_for_files
 def delete(
-    *, words: tuple[str, ...], files: tuple[str, ...], of_namespace: str, dry_run: bool, owner: str, **_: object
+    *,
+    words: tuple[str, ...],
+    files: tuple[str, ...],
+    keep: tuple[str, ...],
+    of_namespace: str,
+    dry_run: bool,
+    owner: str,
+    **_: object,
 ) -> None:
     """Delete resources by KIND and NAME, or with -f, the resources in those files (matched by name only).
 
@@ -207,14 +221,28 @@ def delete(
         raise click.UsageError("-owner deletes everything of that owner, so it takes no files, names or namespace")
     if not owner and (bool(files) == bool(words) or (len(words) == 1 and "/" not in words[0])):
         raise click.UsageError("specify either -f FILE or KIND NAME")
+    if keep and not files:
+        raise click.UsageError("-except needs -f FILE")
     api = connect(answer_timeout_s=_JUDGING_S_MAX)
     if owner:
         _delete_owned(api, owner, dry_run=dry_run)
     for kinds, name in _selected(api, words):
         _delete_one(api, _only_kind(api, kinds, name, of_namespace or "default"), name, of_namespace, dry_run=dry_run)
-    if files and (reading := _read(api, files, of_namespace, names_only=True)).accepted:
-        response = api.call("DELETE", "/v1/resources", {"dry-run": ""} if dry_run else None, body=_body(reading))
+    if files:
+        _delete_files(api, files, keep, of_namespace, dry_run=dry_run)
+
+
+def _delete_files(api: Api, files: Sequence[str], keep: Sequence[str], namespace: str, *, dry_run: bool) -> None:
+    named = _read(api, files, namespace, names_only=True).accepted
+    kept = {one.name.lower() for one in _read(api, keep, namespace, names_only=True).accepted}
+    if keep and not kept:
+        api.fail("-except names no resource; to delete all that -f names, leave it out")
+    if sources := [one.source for one in named if one.name.lower() not in kept]:
+        body = _stream(sources).encode()
+        response = api.call("DELETE", "/v1/resources", {"dry-run": ""} if dry_run else None, body=body)
         _tell(response.json(), " (dry run)" if dry_run else "")
+    elif named:
+        click.echo("Nothing to delete: -except names every resource")
 
 
 def _delete_owned(api: Api, owner: str, *, dry_run: bool) -> None:
