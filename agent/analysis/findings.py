@@ -215,7 +215,7 @@ def _of_chains(
                 )
             elif chain.policies.get(made.name.lower(), TargetPolicy()).outlier and made.outlier is not None:
                 percent = made.outlier.max_ejection_percent
-                if count * percent < 100 and not made.outlier.always_eject_one_host:
+                if made.outlier.is_enforcing and count * percent < 100 and not made.outlier.always_eject_one_host:
                     yield Finding(
                         "no-ejection",
                         service,

@@ -100,6 +100,22 @@ class OutlierDetection(msgspec.Struct, frozen=True):
     uneject_on_passing_check: bool = True
     error_statuses: tuple[int, ...] = ()  # statuses that count as errors; if empty, 500 and above
 
+    @property
+    def is_enforcing(self) -> bool:
+        """False if no detector may eject an endpoint."""
+        local = (
+            self.enforcing_consecutive_local_origin_failure,
+            self.enforcing_local_origin_success_rate,
+            self.enforcing_failure_percentage_local_origin,
+        )
+        return bool(
+            self.enforcing_consecutive_5xx
+            or self.enforcing_consecutive_gateway_failure
+            or self.enforcing_success_rate
+            or self.enforcing_failure_percentage
+            or (self.split_external_local_origin_errors and any(local))
+        )
+
 
 class Probation(msgspec.Struct, frozen=True):
     """Failure accrual, a half-open circuit breaker per endpoint as in Linkerd.

@@ -207,6 +207,8 @@ def test_what_cannot_happen_is_found(mesh, apply):
     codes = [line.rpartition("[")[2] for line in found.splitlines() if line.endswith("]")]
     assert set(codes) == {"never-reached]", "no-instance]", "no-ejection]"}
     assert "cannot eject any instance of inventory: 10% of 2 instances is less than one" in found
+    switched_off = re.sub(r"consecutive5xxErrors: \d+", "consecutive5xxErrors: 0", ejecting)
+    assert "no-ejection" not in mesh.mesh("analyze", "-f", "-", stdin=switched_off)
     assert mesh.mesh("analyze") == ""
     mesh.mesh("intention", "create", "-deny", "web", "*")
     mesh.mesh("intention", "create", "-allow", "*", "vault")
