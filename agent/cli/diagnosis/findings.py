@@ -509,7 +509,7 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
     for envoy in proxies.envoys:
         for text in envoy.approximations:
-            fix = "remove or correct the setting, or run this service with the built-in proxy"
+            fix = "if the difference matters, use the built-in proxy, or change the setting that needs this feature"
             yield Finding("services", envoy.proxy_id, "warning", f"approximated in Envoy: {text}", fix)
 
 
