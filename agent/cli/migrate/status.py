@@ -18,7 +18,12 @@ _NAMED_MAX = 5
 
 @click.command(cls=GoCommand)
 @consul_flags
-@click.option("-wait", type=Duration(), default="0", help="Wait this long for all problems to clear, such as 1m.")
+@click.option(
+    "-wait",
+    type=Duration(),
+    default="0",
+    help="Wait up to this long, such as 1m, until earlier changes are copied and all problems have cleared.",
+)
 @click.option("-node", default="", help="Compare only this host's copies, for catalogs that never stop changing.")
 @format_flag
 @api_flags

@@ -117,9 +117,10 @@ class ObjectStream:
         indexes = self._probe()
         if indexes == known and read_at < self._read_at + REREAD_S:
             self._indexes = indexes
-            return Pass(time.monotonic(), notes=self._notes)
+            return Pass(read_at, notes=self._notes)
+        probed_at = time.monotonic()  # the probe may have waited for Consul's leader, which is no load
         changes = self._read_verified()
-        rest_s = min(REST_FACTOR * (time.monotonic() - read_at), REST_S_MAX) if "key" in changes else 0.0
+        rest_s = min(REST_FACTOR * (time.monotonic() - probed_at), REST_S_MAX) if "key" in changes else 0.0
         self._require_same_history(indexes, changes)
         # Nothing refers to a token, and a new token may have the secret of a deleted one. Other deletions come last.
         first: list[Kind] = [kind for kind in changes if kind == "token"]
@@ -132,7 +133,8 @@ class ObjectStream:
         if not errors:
             self._indexes, self._read_at = indexes, read_at
         written = sum(result.outcome in ("created", "updated", "deleted") for _, result in results)
-        return Pass(read_at, written, errors, self._notes, rest_s)
+        deleted = [f"{kind} {shown_name(kind, one.name)}" for kind, one in results if one.outcome == "deleted"]
+        return Pass(read_at, written, errors, self._notes, rest_s, deleted)
 
     def _probe(self) -> Indexes:
         return {path: read_index(self._pair.consul, path, params) for path, params in self._subject.probes.items()}

@@ -112,6 +112,10 @@ class Mirror:
             else:
                 for note in set(result.notes).difference(progress.notes):
                     _LOG.warning("%s: %s", name, note)
+                if result.deleted:
+                    _LOG.info(
+                        "%s: deleted, because Consul no longer has them: %s", name, ", ".join(_first(result.deleted))
+                    )
                 if result.written:
                     _LOG.info("%s: changes copied: %d", name, result.written)
                     self._metrics.count("mesh.mirror.writes_total", result.written, stream=name)

@@ -1,5 +1,6 @@
 """The state of a move from Consul, read from both clusters."""
 
+import math
 import time
 from typing import Final
 
@@ -8,7 +9,7 @@ import msgspec
 from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.catalog import read_catalog
 from agent.migrate.mirror.lock import SESSION_TTL_S, Report, read_lock
-from agent.migrate.mirror.objects import names_in
+from agent.migrate.mirror.objects import OBJECT_STREAMS, names_in
 from agent.migrate.mirror.pairing import acl_problems, require_product, roots_of, sidecar_problems
 from mesh.errors import Refused
 from mesh.migrate.consul.catalog_mirror import copy_name
@@ -40,14 +41,46 @@ class Status(msgspec.Struct, frozen=True, rename="pascal"):
     only_in_mesh: dict[str, list[str]] = {}
 
 
+class Barrier:
+    """A wait for the object streams to confirm a comparison that began after the first report seen.
+
+    It uses only the mirror's own clock, since the two hosts' clocks may differ.
+    """
+
+    def __init__(self) -> None:
+        self._first: Report | None = None
+        self._since = math.inf
+
+    def problems(self, report: Report | None) -> list[str]:
+        """Take the latest report, and return a problem for each healthy stream that has not passed the barrier."""
+        if report is None:
+            return []
+        if self._first is None or self._first.holder != report.holder:
+            self._first, self._since = report, math.inf
+        elif report.updated != self._first.updated:  # the first report may be older than the caller's last write
+            self._since = min(self._since, report.updated)
+        return [
+            f"{name}: the latest changes in Consul may not be copied yet"
+            for name, stream in report.streams.items()
+            if name in OBJECT_STREAMS and not stream.errors and report.updated - stream.lag_seconds < self._since
+        ]
+
+
 def wait_for_status(consul: Cluster, mesh: Cluster, *, node: str, wait_s: float) -> Status:
-    """Return the first status without problems, or the last one after `wait_s`. Raise MeshError if a read fails."""
+    """Return the first status without problems, or the last one after `wait_s`. Raise MeshError if a read fails.
+
+    With a wait, Consul's earlier changes must also have been copied.
+    """
     require_product(consul)
     require_product(mesh)
-    deadline = time.monotonic() + wait_s
-    while (status := _status(consul, mesh, node)).problems and time.monotonic() < deadline:
+    deadline, barrier = time.monotonic() + wait_s, Barrier()
+    while True:
+        status = _status(consul, mesh, node)
+        if wait_s:
+            status.problems.extend(barrier.problems(status.mirror))
+        if not status.problems or time.monotonic() >= deadline:
+            return status
         time.sleep(POLL_S)
-    return status
 
 
 def only_in_mesh(consul: Cluster, mesh: Cluster) -> dict[str, list[str]]:

@@ -8,7 +8,7 @@ import msgspec
 class Pass(msgspec.Struct, frozen=True):
     """The result of one comparison. Without `errors`, the target has what the source had at `read_at` (monotonic).
 
-    `rest_s` is the least pause before the next comparison.
+    `rest_s` is the least pause before the next comparison. `deleted` names the objects that were deleted in Mesh.
     """
 
     read_at: float
@@ -16,6 +16,7 @@ class Pass(msgspec.Struct, frozen=True):
     errors: list[str] = []
     notes: list[str] = []
     rest_s: float = 0.0
+    deleted: list[str] = []
 
 
 class Stream(Protocol):

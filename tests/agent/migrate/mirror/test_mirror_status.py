@@ -1,5 +1,6 @@
 """The pairing of two clusters, the status command's problems, and a running mirror's report."""
 
+import time
 from functools import partial
 
 import pytest
@@ -7,10 +8,10 @@ import trio
 
 from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.exclusions import read_exclusions
-from agent.migrate.mirror.lock import read_lock
+from agent.migrate.mirror.lock import Report, StreamReport, read_lock
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.runner import Mirror
-from agent.migrate.mirror.status import wait_for_status
+from agent.migrate.mirror.status import Barrier, wait_for_status
 from mesh.errors import Refused
 from tests.support.mirrors import mesh_client
 from tests.support.processes import wait_until
@@ -34,6 +35,28 @@ def test_status_compares_the_acl_mode_and_default_policy(world):
         world.mesh.call("PUT", "/v1/acl/mode", {"Mode": mode, "DefaultPolicy": default})
         status = wait_for_status(world.consul, world.mesh, node="", wait_s=0)
         assert [expected in one for one in status.problems if "ACL rule" in one] == ([True] if expected else [])
+
+
+def test_a_wait_ends_only_after_a_comparison_that_began_during_it():
+    barrier = Barrier()
+
+    def has_passed(holder, updated, lag_s):
+        streams = {"kv": StreamReport(lag_s, [], []), "catalog-to-mesh": StreamReport(4.0, [], [])}
+        return not barrier.problems(Report(holder, updated, streams=streams))
+
+    assert not has_passed("a", 100.0, 0.0)
+    assert not has_passed("a", 100.0, 0.0)
+    assert not has_passed("a", 101.0, 0.5)
+    assert not has_passed("a", 110.0, 9.5)
+    assert has_passed("a", 111.0, 9.5)
+    assert not has_passed("b", 500.0, 0.0)  # another host's clock
+
+
+def test_a_wait_reports_a_mirror_that_has_not_compared_again(world):
+    world.lock.hold(Report("test", time.time(), with_sidecars=False, streams={"kv": StreamReport(0.0, [], [])}))
+    waiting = "kv: the latest changes in Consul may not be copied yet"
+    assert waiting not in wait_for_status(world.consul, world.mesh, node="", wait_s=0).problems
+    assert waiting in wait_for_status(world.consul, world.mesh, node="", wait_s=0.001).problems
 
 
 async def test_the_lag_rises_during_a_failure_and_across_terms(world, monkeypatch):

@@ -156,3 +156,10 @@ def test_a_rejected_rule_for_a_role_keeps_the_stream_failing_if_its_method_is_us
     put_method(world, method_type)
     put_rule(world, RULE, "role", "team-a", Novel=1)
     assert bool(lasting_result(world).errors) == fails
+
+
+def test_a_pass_names_what_it_deleted(world):
+    put_method(world)
+    world.copy("acl")
+    world.fake.delete("auth-method", "sso")
+    assert world.stream("acl").step().deleted == ["auth-method sso"]

@@ -1,12 +1,14 @@
 """The mirror's streams for keys, config entries, external nodes and the catalog."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from agent.migrate.mirror.catalog import CatalogStream
 from agent.migrate.mirror.exclusions import store_exclusions
 from agent.migrate.mirror.history import PAUSE_KEY
 from agent.migrate.mirror.lock import LockLost
-from agent.migrate.mirror.objects import ATTEMPTS
+from agent.migrate.mirror.objects import ATTEMPTS, REST_FACTOR
 from mesh.errors import Refused
 
 
@@ -194,3 +196,16 @@ def test_turning_the_service_mesh_off_and_on_is_not_a_restore(world):
         world.fake.has_connect = has_connect
         world.copy("config")
     assert world.read(f"/v1/kv/{PAUSE_KEY}") is None
+
+
+def test_a_wait_for_consuls_leader_does_not_lengthen_the_pause(world, monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr("agent.migrate.mirror.objects.time", SimpleNamespace(monotonic=lambda: clock.now))
+    world.fake.put_key("a", "1")
+    stream, delays = world.stream("kv"), iter((6.0, 0.5))
+
+    def delay(_path):
+        clock.now += next(delays, 0.0)
+
+    world.fake.before_read = delay
+    assert stream.step().rest_s == REST_FACTOR * 0.5
