@@ -16,8 +16,6 @@ from tests.support.port_mesh import CLOSED, REQUEST, client_hello, exchange, por
 from tests.support.shaped_documents import TEXTS
 from tests.support.state_backend import MemoryBackend
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 PORTS = {"http": 8080, "http-admin": 8081, "db": 8082}
 PARENT = {"group": "", "kind": "Service", "name": "api"}
 
@@ -38,7 +36,7 @@ async def results(mesh, *upstreams):
     return [await mesh.call(upstream) for upstream in upstreams]
 
 
-async def test_an_upstream_reaches_the_port_that_it_names_and_no_other():
+async def test_an_upstream_reaches_the_port_that_it_names_and_no_other(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.serve("single", 8090)
@@ -58,7 +56,7 @@ async def test_an_upstream_reaches_the_port_that_it_names_and_no_other():
         assert await results(mesh, *expected) == list(expected.values())
 
 
-async def test_a_port_is_served_by_the_instances_that_have_it_under_any_number():
+async def test_a_port_is_served_by_the_instances_that_have_it_under_any_number(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"http": 8080, "db": 8081}, "a")
         await mesh.serve("api", {"db": 8091, "http": 8090}, "b")
@@ -71,7 +69,7 @@ async def test_a_port_is_served_by_the_instances_that_have_it_under_any_number()
 
 
 @pytest.mark.parametrize("remaining", [{"http": 8080}, {"http": 8080, "other": 8083}], ids=["one port", "two ports"])
-async def test_a_caller_with_an_outdated_view_sends_nothing_to_another_port(remaining):
+async def test_a_caller_with_an_outdated_view_sends_nothing_to_another_port(autojump_clock, remaining):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.caller("web", "api:db", "api:http-admin")
@@ -84,7 +82,7 @@ async def test_a_caller_with_an_outdated_view_sends_nothing_to_another_port(rema
         assert not any(mesh.received.values())
 
 
-async def test_local_service_ports_keep_the_other_ports_out_of_the_mesh():
+async def test_local_service_ports_keep_the_other_ports_out_of_the_mesh(autojump_clock):
     async with port_mesh() as mesh:
         listed = [{"name": "http", "port": 8080}, {"name": "db", "port": 8082}]
         await mesh.serve("api", PORTS, proxy={"local_service_ports": listed})
@@ -92,7 +90,7 @@ async def test_local_service_ports_keep_the_other_ports_out_of_the_mesh():
         assert await results(mesh, "api:db", "api:http-admin") == ["api/db", "503"]
 
 
-async def test_any_port_name_can_be_selected():
+async def test_any_port_name_can_be_selected(autojump_clock):
     async with port_mesh() as mesh:
         names = ["main", "größe", "a.b~c", "x" * 300]
         await mesh.serve("api", {name: 8080 + number for number, name in enumerate(names)})
@@ -102,7 +100,7 @@ async def test_any_port_name_can_be_selected():
         assert [len(seen) for seen in mesh.received.values()] == [1, 1, 1, 1]
 
 
-async def test_each_port_has_its_own_protocol():
+async def test_each_port_has_its_own_protocol(autojump_clock):
     async with port_mesh() as mesh:
         ports = ["main", "http-a", "grpc", "mysql", "other", "http-b=tcp", "admin=http"]
         await mesh.serve("api", {name: 8080 + number for number, name in enumerate(ports)})
@@ -122,7 +120,7 @@ async def test_each_port_has_its_own_protocol():
         assert await protocols() == "http http http2 tcp http tcp http"
 
 
-async def test_the_declared_protocol_of_the_default_port_precedes_its_name():
+async def test_the_declared_protocol_of_the_default_port_precedes_its_name(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.caller("web", "api", "api:http-admin")
@@ -131,7 +129,7 @@ async def test_the_declared_protocol_of_the_default_port_precedes_its_name():
         assert [await mesh.protocol("api"), await mesh.protocol("api:http-admin")] == ["tcp", "http"]
 
 
-async def test_authorization_policies_and_intentions_apply_to_each_port():
+async def test_authorization_policies_and_intentions_apply_to_each_port(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         upstreams = ("api", "api:http-admin", "api:db")
@@ -150,7 +148,7 @@ async def test_authorization_policies_and_intentions_apply_to_each_port():
         assert await results(mesh, *upstreams) == ["403", "403", CLOSED]
 
 
-async def test_a_request_authentication_closes_the_ports_that_might_carry_unverified_http():
+async def test_a_request_authentication_closes_the_ports_that_might_carry_unverified_http(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"http": 8080, "http-admin": 8081, "mysql": 8082, "other": 8083})
         upstreams = ("api", "api:http-admin", "api:mysql", "api:other")
@@ -163,7 +161,7 @@ async def test_a_request_authentication_closes_the_ports_that_might_carry_unveri
         assert [(await explained(mesh, port))[3] for port in ("mysql", "other")] == [200, 403]
 
 
-async def test_the_connections_to_a_port_end_when_it_is_no_longer_served():
+async def test_the_connections_to_a_port_end_when_it_is_no_longer_served(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"one": 8080, "two": 8081, "three": 8082})
         await mesh.caller("web", "api", "api:two", "api:three")
@@ -173,7 +171,7 @@ async def test_the_connections_to_a_port_end_when_it_is_no_longer_served():
         assert [await exchange(stream, REQUEST) for stream in streams] == ["api/one", "api/two", CLOSED]
 
 
-async def test_a_virtual_service_matches_and_chooses_ports():
+async def test_a_virtual_service_matches_and_chooses_ports(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.serve("next", {"http": 8090, "http-admin": 8091})
@@ -198,7 +196,7 @@ async def test_a_virtual_service_matches_and_chooses_ports():
 
 
 @pytest.mark.parametrize("kind", ["HTTPRoute", "GRPCRoute"])
-async def test_a_gateway_api_route_attaches_to_one_port_and_chooses_the_port_of_its_backend(kind):
+async def test_a_gateway_api_route_attaches_to_one_port_and_chooses_the_port_of_its_backend(autojump_clock, kind):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.serve("next", {"http": 8090, "http-other": 8091})
@@ -214,7 +212,7 @@ async def test_a_gateway_api_route_attaches_to_one_port_and_chooses_the_port_of_
         assert await under(8090, sectionName="http-admin", port=8080) == ["api/http", "api/http-admin"]
 
 
-async def test_a_config_entry_never_moves_a_call_to_another_port():
+async def test_a_config_entry_never_moves_a_call_to_another_port(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.serve("next", {"db": 8092, "http": 8090})
@@ -223,7 +221,7 @@ async def test_a_config_entry_never_moves_a_call_to_another_port():
         assert await results(mesh, "api:http", "api:db", "api:http-admin") == ["next/http", "next/db", "503"]
 
 
-async def test_port_level_settings_replace_the_other_settings_for_their_port():
+async def test_port_level_settings_replace_the_other_settings_for_their_port(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"http": 8080, "http-admin": 8081}, "a", meta={"version": "v1"})
         await mesh.serve("api", {"http": 8090, "http-admin": 8091}, "b", meta={"version": "v1"})
@@ -257,7 +255,7 @@ def attached(kind, *backends, name="api", parent=None, **spec):
     return manifest(kind, {"parentRefs": [{**PARENT, **(parent or {})}], "rules": rules, **spec}, name)
 
 
-async def test_connections_are_split_by_weight_between_subsets_and_services():
+async def test_connections_are_split_by_weight_between_subsets_and_services(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", 8080, "a", meta={"version": "v1"})
         await mesh.serve("api", 8081, "b", meta={"version": "v2"})
@@ -280,7 +278,7 @@ async def test_connections_are_split_by_weight_between_subsets_and_services():
 
 
 @pytest.mark.parametrize("field", ["tcp", "tls"])
-async def test_a_connection_rule_matches_ports_and_callers(field):
+async def test_a_connection_rule_matches_ports_and_callers(autojump_clock, field):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"one": 8080, "two": 8081, "http": 8082})
         await mesh.serve("next", {"one": 8090, "two": 8091})
@@ -304,7 +302,7 @@ async def test_a_connection_rule_matches_ports_and_callers(field):
         assert await under({}, exportTo=["."]) == ["next/one", "next/two", "api/one"]
 
 
-async def test_tls_is_routed_by_the_most_specific_server_name_and_passed_through():
+async def test_tls_is_routed_by_the_most_specific_server_name_and_passed_through(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"https": 8080, "tcp": 8081})
         for number, name in enumerate(("exact", "narrow", "wide")):
@@ -330,7 +328,7 @@ async def test_tls_is_routed_by_the_most_specific_server_name_and_passed_through
 
 
 @pytest.mark.parametrize("kind", ["TCPRoute", "TLSRoute"])
-async def test_a_tcp_or_tls_route_attaches_to_one_port_or_to_its_own_namespace(kind):
+async def test_a_tcp_or_tls_route_attaches_to_one_port_or_to_its_own_namespace(autojump_clock, kind):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"one": 8080, "two": 8081})
         await mesh.serve("next", {"one": 8090, "other": 8091})
@@ -359,7 +357,7 @@ async def explained(mesh, port="", server_name=""):
     return found.protocol, found.rule, targets, found.admission.status
 
 
-async def test_explain_and_proxy_config_show_the_routes_and_the_decision_of_each_port():
+async def test_explain_and_proxy_config_show_the_routes_and_the_decision_of_each_port(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS | {"https": 8083})
         await mesh.serve("next", 8090)
@@ -392,7 +390,7 @@ async def test_explain_and_proxy_config_show_the_routes_and_the_decision_of_each
         assert len(set(inbound)) == len(inbound)
 
 
-async def test_analyze_reports_rules_that_cannot_apply_to_the_ports_of_a_service():
+async def test_analyze_reports_rules_that_cannot_apply_to_the_ports_of_a_service(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
 
@@ -422,7 +420,7 @@ async def test_analyze_reports_rules_that_cannot_apply_to_the_ports_of_a_service
         ]
 
 
-async def test_a_diff_shows_tcp_and_tls_routes():
+async def test_a_diff_shows_tcp_and_tls_routes(autojump_clock):
     tls = {"match": [{"port": 443, "sniHosts": ["*.next"]}], "route": [to("next", 8443)]}
     text = json.dumps(virtual_service(tcp=[{"route": [to("next")]}], tls=[tls]))
     (accepted,) = read_resources({"": text.encode()}).accepted

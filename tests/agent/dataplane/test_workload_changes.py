@@ -6,8 +6,6 @@ import trio
 from tests.support.field_table import manifest
 from tests.support.port_mesh import CLOSED, REQUEST, exchange, port_mesh
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 def deny(rule, namespace="default", **spec):
     policy = manifest("AuthorizationPolicy", {"action": "DENY", "rules": [rule], **spec})
@@ -15,7 +13,7 @@ def deny(rule, namespace="default", **spec):
     return policy
 
 
-async def test_a_pooled_connection_stays_with_its_port_when_the_default_port_changes():
+async def test_a_pooled_connection_stays_with_its_port_when_the_default_port_changes(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"http-a": 8080, "http-b": 8081}, "one")
         await mesh.serve("api", {"http-b": 8091, "http-a": 8090}, "two")
@@ -33,7 +31,9 @@ async def test_a_pooled_connection_stays_with_its_port_when_the_default_port_cha
     ],
     ids=["another default", "swapped numbers"],
 )
-async def test_an_open_connection_follows_the_rules_of_the_port_that_it_reached(upstream, number, ports):
+async def test_an_open_connection_follows_the_rules_of_the_port_that_it_reached(
+    autojump_clock, upstream, number, ports
+):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"one": 8080, "two": 8081, "three": 8082})
         await mesh.caller("web", upstream)
@@ -45,7 +45,7 @@ async def test_an_open_connection_follows_the_rules_of_the_port_that_it_reached(
         assert await exchange(after, REQUEST) == CLOSED
 
 
-async def test_the_connections_to_a_default_port_end_when_it_is_no_longer_served():
+async def test_the_connections_to_a_default_port_end_when_it_is_no_longer_served(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"one": 8080, "two": 8081})
         await mesh.caller("web", "api")
@@ -64,7 +64,7 @@ async def test_the_connections_to_a_default_port_end_when_it_is_no_longer_served
     ],
     ids=["upper case", "empty", "selector"],
 )
-async def test_a_workload_gets_the_policies_of_the_namespace_in_its_certificate(declared, policy):
+async def test_a_workload_gets_the_policies_of_the_namespace_in_its_certificate(autojump_clock, declared, policy):
     async with port_mesh() as mesh:
         await mesh.serve("api", 8080, meta={"namespace": declared})
         await mesh.caller("web", "api")
@@ -74,7 +74,7 @@ async def test_a_workload_gets_the_policies_of_the_namespace_in_its_certificate(
 
 
 @pytest.mark.parametrize("namespace", ["prod", "Prod"])
-async def test_a_route_to_a_namespace_ignores_its_case(namespace):
+async def test_a_route_to_a_namespace_ignores_its_case(autojump_clock, namespace):
     async with port_mesh() as mesh:
         await mesh.serve("api", 8080)
         await mesh.serve("next", 8081, "upper", meta={"namespace": "Prod"})

@@ -14,8 +14,6 @@ from mesh.proxy.resources import difference, merged
 from mesh.proxyconfig.virtual import PRELOAD_SERVICES
 from tests.support.managed_sidecars import WEB, Agent, proxy_of, running, settle
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 WEB_ID = "web-sidecar-proxy"
 TRANSPARENT = proxy_of("web", mode="transparent")
 
@@ -50,7 +48,7 @@ def listeners(agent):
     return {(at, one.bind_port): one for one in virtual for at in (one.bind_address, *one.aliases) if at[:3] == "10."}
 
 
-async def test_a_new_service_changes_only_the_directory(cluster):
+async def test_a_new_service_changes_only_the_directory(autojump_clock, cluster):
     async with running(Agent(cluster, WEB, TRANSPARENT, usage=ServiceUsage())) as agent:
         await settle(5)
         before = agent.worker.configs[-1]
@@ -64,7 +62,7 @@ async def test_a_new_service_changes_only_the_directory(cluster):
         assert merged(after, difference(after, before)).directory == before.directory
 
 
-async def test_a_used_service_has_its_ports_and_its_pods_even_if_intentions_deny_the_caller(cluster):
+async def test_a_used_service_has_its_ports_and_its_pods_even_if_intentions_deny_the_caller(autojump_clock, cluster):
     await cluster.apply(
         ConfigEntrySet(ConfigEntry("service-intentions", "s1_shop", {"Sources": [{"Name": "*", "Action": "deny"}]}))
     )
@@ -80,7 +78,7 @@ async def test_a_used_service_has_its_ports_and_its_pods_even_if_intentions_deny
         }
 
 
-async def test_a_sidecar_resource_names_services_by_their_hosts_in_kubernetes(cluster):
+async def test_a_sidecar_resource_names_services_by_their_hosts_in_kubernetes(autojump_clock, cluster):
     await apply(cluster, "Sidecar", {"egress": [{"hosts": ["shop/s1.shop.svc.cluster.local", "dev/*"]}]}, "default")
     usage = ServiceUsage()
     async with running(Agent(cluster, WEB, TRANSPARENT, usage=usage)) as agent:
@@ -90,7 +88,7 @@ async def test_a_sidecar_resource_names_services_by_their_hosts_in_kubernetes(cl
         assert {one.out_of_scope for one in agent.served().outbound if one.role == "transparent"} == {("s2_shop",)}
 
 
-async def test_a_registration_cannot_take_the_cluster_ip_of_a_declared_service(cluster):
+async def test_a_registration_cannot_take_the_cluster_ip_of_a_declared_service(autojump_clock, cluster):
     await cluster.apply(ConfigEntrySet(ConfigEntry("service-traffic", "idle_shop", {}, {"namespace": "shop"})))
     await cluster.apply(VirtualIpsAssign("idle_shop", ("10.96.1.1",)))
     other = replace(proxy_of("other"), tagged_addresses={"virtual": ServiceAddress("10.96.1.1", 0)})
@@ -100,7 +98,7 @@ async def test_a_registration_cannot_take_the_cluster_ip_of_a_declared_service(c
         assert (listeners(agent), agent.worker.configs[-1].directory["10.96.1.1"]) == ({}, "idle_shop")
 
 
-async def test_services_beyond_the_limit_are_reported_and_stay_in_the_directory(cluster, monkeypatch):
+async def test_services_beyond_the_limit_are_reported_and_stay_in_the_directory(autojump_clock, cluster, monkeypatch):
     for module in ("agent.sidecars.registered", "mesh.proxyconfig.virtual"):
         monkeypatch.setattr(f"{module}.SERVICES_MAX", 1)
     usage = ServiceUsage()
@@ -113,7 +111,7 @@ async def test_services_beyond_the_limit_are_reported_and_stay_in_the_directory(
         assert "only the first 1 services" in agent.manager.problems()[-1].reason
 
 
-async def test_resources_name_the_ports_that_callers_dial_and_leave_the_others_alone(cluster):
+async def test_resources_name_the_ports_that_callers_dial_and_leave_the_others_alone(autojump_clock, cluster):
     route = {"match": [{"port": 81}], "route": [{"destination": {"host": "s2", "port": {"number": 81}}}]}
     await apply(cluster, "VirtualService", {"hosts": ["s1"], "http": [route]})
     settings = {"port": {"number": 81}, "connectionPool": {"tcp": {"maxConnections": 7}}}

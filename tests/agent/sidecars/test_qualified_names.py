@@ -12,8 +12,6 @@ from mesh.resources.istio.sidecar import includes_service
 from tests.support.managed_sidecars import settle
 from tests.support.manifest_mesh import CLOSE, manifest_mesh
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 def resource(kind, spec, namespace="shop", name="one"):
     groups = {"HTTPRoute": "gateway.networking.k8s.io", "AuthorizationPolicy": "security.istio.io"}
@@ -38,7 +36,7 @@ async def outcome(mesh, to):
 
 
 @pytest.mark.parametrize("is_early", [True, False])
-async def test_a_route_applies_only_to_the_service_of_its_namespace(is_early):
+async def test_a_route_applies_only_to_the_service_of_its_namespace(autojump_clock, is_early):
     async with manifest_mesh() as mesh:
         await mesh.add("web", calls=("api_shop", "api_dev", "api"))
         if is_early:
@@ -60,7 +58,7 @@ async def test_a_route_applies_only_to_the_service_of_its_namespace(is_early):
         assert (await outcome(mesh, "api_shop"))[0] == 503
 
 
-async def test_a_declared_service_has_its_routes_without_ever_having_an_instance():
+async def test_a_declared_service_has_its_routes_without_ever_having_an_instance(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.apply(route(backend="next"), declaration())
         await mesh.add("next_shop", namespace="shop")
@@ -68,7 +66,7 @@ async def test_a_declared_service_has_its_routes_without_ever_having_an_instance
         assert await outcome(mesh, "api_shop") == ("next_shop", True)
 
 
-async def test_an_underscore_in_a_name_is_no_namespace():
+async def test_an_underscore_in_a_name_is_no_namespace(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.apply(route("my", "other", "app"))
         await mesh.add("other", namespace="app")
@@ -78,7 +76,7 @@ async def test_an_underscore_in_a_name_is_no_namespace():
         assert await outcome(mesh, "my_app") == ("my_app", False)
 
 
-async def test_a_vm_service_and_a_pod_service_in_one_namespace_both_follow_its_resources():
+async def test_a_vm_service_and_a_pod_service_in_one_namespace_both_follow_its_resources(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.apply(route())
         await mesh.add("web", calls=("api_shop", "api"))
@@ -89,7 +87,7 @@ async def test_a_vm_service_and_a_pod_service_in_one_namespace_both_follow_its_r
 
 
 @pytest.mark.parametrize("app", ["api", "api_shop"])
-async def test_subsets_select_by_either_name_as_the_default_app_label(app):
+async def test_subsets_select_by_either_name_as_the_default_app_label(autojump_clock, app):
     async with manifest_mesh() as mesh:
         subsets = [{"name": "new", "labels": {"app": app, "version": "v2"}}]
         routes = [{"route": [{"destination": {"host": "api.shop.svc.cluster.local", "subset": "new"}}]}]
@@ -111,7 +109,7 @@ async def test_subsets_select_by_either_name_as_the_default_app_label(app):
         ({"targetRefs": [{"kind": "Service", "name": "api"}]}, {"app": "other"}),
     ],
 )
-async def test_a_policy_names_workloads_and_callers_by_their_short_names(target, meta):
+async def test_a_policy_names_workloads_and_callers_by_their_short_names(autojump_clock, target, meta):
     async with manifest_mesh() as mesh:
         rule = {"from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web"]}}]}
         await mesh.apply(resource("AuthorizationPolicy", {**target, "rules": [rule]}))
@@ -122,7 +120,7 @@ async def test_a_policy_names_workloads_and_callers_by_their_short_names(target,
         assert (await mesh.request(to="api_shop", caller="web_dev")).status == CLOSE
 
 
-async def test_a_route_is_validated_against_the_protocol_of_the_qualified_service():
+async def test_a_route_is_validated_against_the_protocol_of_the_qualified_service(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.backend.apply(VirtualIpsBegin(VIRTUAL_NETWORK))
         await mesh.apply(route(), {"Kind": "service-defaults", "Name": "api", "Protocol": "tcp"})
@@ -131,7 +129,7 @@ async def test_a_route_is_validated_against_the_protocol_of_the_qualified_servic
         assert await check_apply(mesh.backend, written, (), datacenter="dc1") == {"HTTPRoute/shop/one": ()}
 
 
-async def test_a_route_reaches_a_service_outside_the_mesh_unless_an_intention_denies_it():
+async def test_a_route_reaches_a_service_outside_the_mesh_unless_an_intention_denies_it(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.apply(route(backend="old"))
         await mesh.add("api_shop", namespace="shop")
@@ -147,7 +145,7 @@ async def test_a_route_reaches_a_service_outside_the_mesh_unless_an_intention_de
         assert (await outcome(mesh, "api_shop"))[0] == 403
 
 
-async def test_a_service_with_a_sidecar_or_a_rule_for_mtls_is_never_called_in_plaintext():
+async def test_a_service_with_a_sidecar_or_a_rule_for_mtls_is_never_called_in_plaintext(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.add("web", calls=("api_shop",))
         plain = await mesh.add_unmeshed("api_shop", "plain", namespace="shop")
@@ -165,7 +163,7 @@ async def test_a_service_with_a_sidecar_or_a_rule_for_mtls_is_never_called_in_pl
         assert plain.connections == 0
 
 
-async def test_a_pod_of_the_mesh_is_not_called_in_plaintext_while_the_catalog_lacks_its_sidecar():
+async def test_a_pod_of_the_mesh_is_not_called_in_plaintext_while_the_catalog_lacks_its_sidecar(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.add("web", calls=("api_shop",))
         pod = await mesh.add_unmeshed("api_shop", "pod", namespace="shop", **{"service-account": "api"})
