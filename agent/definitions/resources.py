@@ -428,8 +428,11 @@ def _subject(document: Document) -> str:
 
 
 def _member(value: object, name: str) -> str:
-    found = (value.get(name, value.get(name.capitalize())) if isinstance(value, Mapping) else None) or ""
-    return str(found)
+    """Return a field as a string, or "". Its key may have any letter case, as in config entries."""
+    if not isinstance(value, Mapping):
+        return ""
+    keys = (name, name.capitalize(), *(key for key in value if str(key).lower() == name))
+    return str(next((value[key] for key in keys if key in value), None) or "")
 
 
 def _plain(value: object) -> dict[str, object]:

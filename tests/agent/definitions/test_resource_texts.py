@@ -170,3 +170,8 @@ def test_names_are_enough_to_delete():
     accepted, faults = read(f"{RULE.replace('hosts', 'hsots')}---\nkind: mesh\nwrong: 1\n", names_only=True)
     assert [one.name for one in accepted] == ["VirtualService default/shop", "mesh mesh"]
     assert faults == []
+
+
+def test_the_name_of_a_config_entry_is_found_in_any_letter_case():
+    reading = read_resources({"": b"Kind: service-defaults\nNAME: web\n"}, names_only=True)
+    assert [one.name for one in reading.accepted] == ["service-defaults web"]
