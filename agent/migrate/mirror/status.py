@@ -44,25 +44,27 @@ class Status(msgspec.Struct, frozen=True, rename="pascal"):
 class Barrier:
     """A wait for the object streams to confirm a comparison that began after the first report seen.
 
-    It uses only the mirror's own clock, since the two hosts' clocks may differ.
+    It uses only the mirror's own clock, since the two hosts' clocks may differ. A report can be stored long after its
+    timestamp, so only the third one is certain to be newer than the first read.
     """
 
     def __init__(self) -> None:
-        self._first: Report | None = None
-        self._since = math.inf
+        self._holder = ""
+        self._times: list[float] = []  # of the holder's first three reports
 
     def problems(self, report: Report | None) -> list[str]:
         """Take the latest report, and return a problem for each healthy stream that has not passed the barrier."""
         if report is None:
             return []
-        if self._first is None or self._first.holder != report.holder:
-            self._first, self._since = report, math.inf
-        elif report.updated != self._first.updated:  # the first report may be older than the caller's last write
-            self._since = min(self._since, report.updated)
+        if report.holder != self._holder:
+            self._holder, self._times = report.holder, []
+        if len(self._times) < 3 and report.updated not in self._times:
+            self._times.append(report.updated)
+        since = self._times[-1] if len(self._times) == 3 else math.inf
         return [
             f"{name}: the latest changes in Consul may not be copied yet"
             for name, stream in report.streams.items()
-            if name in OBJECT_STREAMS and not stream.errors and report.updated - stream.lag_seconds < self._since
+            if name in OBJECT_STREAMS and not stream.errors and report.updated - stream.lag_seconds < since
         ]
 
 

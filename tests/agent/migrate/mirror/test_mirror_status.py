@@ -46,9 +46,10 @@ def test_a_wait_ends_only_after_a_comparison_that_began_during_it():
 
     assert not has_passed("a", 100.0, 0.0)
     assert not has_passed("a", 100.0, 0.0)
-    assert not has_passed("a", 101.0, 0.5)
-    assert not has_passed("a", 110.0, 9.5)
-    assert has_passed("a", 111.0, 9.5)
+    assert not has_passed("a", 101.0, 0.0)  # it may have been in flight when the wait began
+    assert not has_passed("a", 105.0, 3.5)
+    assert not has_passed("a", 110.0, 5.5)
+    assert has_passed("a", 111.0, 5.5)
     assert not has_passed("b", 500.0, 0.0)  # another host's clock
 
 
