@@ -191,7 +191,7 @@ def test_one_service_may_log_nothing(mesh, apply):
 def test_delete_keeps_what_a_newer_file_still_names(mesh, apply, tmp_path):
     apply(f"{CANARY}---\n{RESILIENCE}")
     command = ("delete", "-f", str(tmp_path / "0.yaml"), "-except", "-")
-    assert "no resources" in mesh.mesh(*command, stdin="", status=1)  # the output of a failed conversion
+    assert "no resources in -;" in mesh.mesh(*command, stdin="", status=1)  # the output of a failed conversion
     assert "Nothing to delete" in mesh.mesh(*command, stdin=f"{RESILIENCE}---\n{CANARY}")
     assert mesh.mesh(*command, stdin=RESILIENCE) == "VirtualService default/orders deleted\n"
     assert "DestinationRule" in mesh.mesh("get")

@@ -434,7 +434,8 @@ def _read(
     _tell_faults(api, reading, lenient=lenient, is_apply=not names_only)
     if files and not reading.accepted:
         if reading.faults or not reading.skipped:
-            api.fail("the input contains no resources to apply")
+            problem = f"there are no resources in {', '.join(files)}; check the file"
+            api.fail(problem if names_only else "the input contains no resources to apply")
         click.echo("Note: the input contains only Kubernetes kinds", err=True)
     return reading
 
