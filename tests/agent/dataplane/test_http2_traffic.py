@@ -146,7 +146,7 @@ def test_a_call_has_the_time_that_it_asks_for_and_the_application_is_told(pair):
     answer = client.answer(client.call(b"/a/b", (b"grpc-timeout", b"300m")))
     assert answer.grpc_status == b"4"
     assert time.monotonic() - began > 0.25
-    assert all(read_timeout_s(request[b"grpc-timeout"]) <= 0.3 for request in app.requests[1:])
+    assert all(0 < read_timeout_s(request[b"grpc-timeout"]) <= 0.3 for request in app.requests[1:])
 
 
 @pytest.mark.parametrize(
