@@ -22,9 +22,9 @@ from benchmarks import envoy
 from benchmarks.attacks import ATTACKS
 from benchmarks.sidecar_pairs import ADDRESS, parse, rss_mib, serving, two_hops, verdict
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener, TerminatedTls
-from tests.support.external_servers import ExternalCa
-from tests.support.loopback import free_ports
-from tests.support.socket_peers import Load
+from tests.support.host.loopback import free_ports
+from tests.support.peers.external_servers import ExternalCa
+from tests.support.peers.socket_peers import Load
 
 REQUESTS_PER_S = 200
 CONNECTIONS = 16

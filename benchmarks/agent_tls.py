@@ -10,7 +10,7 @@ from statistics import median
 
 from benchmarks.kv_puts import _MESH_LUA, CONNECTIONS, load
 from benchmarks.sidecar_pairs import verdict
-from tests.support.processes import cluster_of
+from tests.support.agents.processes import cluster_of
 
 ROOT = Path(__file__).resolve().parents[1]
 SHARE_MIN = 0.85

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from benchmarks.processes import fetch
 from benchmarks.sidecar_pairs import rss_mib, verdict
-from tests.support.processes import cluster_of
+from tests.support.agents.processes import cluster_of
 
 KEYS = 500
 WATCHERS = 20  # of each key

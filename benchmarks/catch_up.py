@@ -15,7 +15,7 @@ from pathlib import Path
 from benchmarks.kv_puts import CONNECTIONS, Result, load
 from benchmarks.processes import fdatasync_ms
 from benchmarks.sidecar_pairs import verdict
-from tests.support.processes import AgentProcess, cluster_of, wait_until
+from tests.support.agents.processes import AgentProcess, cluster_of, wait_until
 
 WRITES_PER_S = 1000
 CATCH_UP_S_MAX = 60.0

@@ -5,7 +5,7 @@ import shutil
 import sys
 from contextlib import contextmanager
 
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
 
 SERVER_CORE = 0  # wrk has the other (benchmarks/sidecar_pairs.py)
 NO_CONSUL = "no `consul` on the PATH, so nothing to compare with: install HashiCorp's package `consul`, 1.16 or newer"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.sidecar_pairs import cpu_seconds, verdict
 from tests.migrate.consul import CONSUL, consul_server, environment_for, mesh_command, mesh_server, running
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
 
 SECONDS_MAX = 60
 GROWTH_MAX = 1.1  # of the command's memory, for ten times the data
@@ -71,7 +71,7 @@ def main(arguments=()):
     parser.add_argument("--tokens", type=int, default=10_000)
     options = parser.parse_args(list(arguments))
     if not CONSUL.exists():
-        print("consul_import needs Consul: run `make .consul/.ready`")
+        print("consul_import needs Consul: run `.ci/install consul`")
         return 1
     keys, tokens = range(options.keys), range(options.tokens)
     with tempfile.TemporaryDirectory(prefix="mesh-bench-") as name:

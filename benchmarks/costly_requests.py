@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from benchmarks.sidecar_pairs import verdict
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 
 CPU_MS_MAX = 100
 MEMORY_BYTES_MAX = 1 << 30

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from benchmarks.consul import single_servers
 from benchmarks.sidecar_pairs import verdict
-from tests.support.processes import rss_mib
+from tests.support.agents.processes import rss_mib
 
 KEYS = 10_000
 KEYS_PER_WRITE = 64  # what a transaction takes

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from tests.datacenters.network import GATEWAY_PORT, wide_area_network
 from tests.datacenters.sites import Caller, Site, establish, federate, start_gateways, traffic, wait_active
-from tests.support.processes import cpu_seconds
+from tests.support.agents.processes import cpu_seconds
 
 DENY_S_MAX = 1.0
 SYNC_S_MAX = 10.0

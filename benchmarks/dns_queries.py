@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from benchmarks.consul import serving, single_servers
-from tests.support.loopback import free_ports
-from tests.support.processes import cpu_seconds
+from tests.support.agents.processes import cpu_seconds
+from tests.support.host.loopback import free_ports
 
 SECONDS = 3
 WINDOW = 32  # questions under way at a time

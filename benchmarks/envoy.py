@@ -22,7 +22,7 @@ def find_envoy() -> str:
     specification = importlib.util.find_spec("envoy")
     for location in (specification.submodule_search_locations or []) if specification else []:
         candidates.append(str(Path(location) / "_bin" / "envoy"))
-    candidates += map(str, REPOSITORY.glob(".envoy/lib/*/site-packages/envoy/_bin/envoy"))  # `make bench` puts it there
+    candidates.append(str(REPOSITORY / ".tools/bin/envoy"))  # `make bench` installs it
     candidates.append(shutil.which("envoy"))
     for candidate in candidates:
         if candidate and os.access(candidate, os.X_OK):

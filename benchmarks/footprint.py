@@ -13,8 +13,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.meshed_cluster import meshed
-from tests.support.processes import AgentProcess, cpu_seconds, rss_mib, wait_until
+from tests.support.agents.meshed_cluster import meshed
+from tests.support.agents.processes import AgentProcess, cpu_seconds, rss_mib, wait_until
 
 SETTLE_S = 5.0
 

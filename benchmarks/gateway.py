@@ -25,11 +25,11 @@ from benchmarks.peers import BODY, Peer, end, is_compiled, nginx_command
 from benchmarks.service import start_service
 from benchmarks.traffic import VARIED, Case, compare, heading
 from mesh.proxy.access_log.formats import CONSUL_FORMAT
-from tests.support.external_servers import ExternalCa
-from tests.support.gateway_api import gateway, listener, route, to
-from tests.support.gateways import GatewayMesh
-from tests.support.loopback import loopback_address
-from tests.support.secrets import secret
+from tests.support.credentials.secrets import secret
+from tests.support.gateways.gateway_agent import GatewayMesh
+from tests.support.gateways.gateway_api import gateway, listener, route, to
+from tests.support.host.loopback import loopback_address
+from tests.support.peers.external_servers import ExternalCa
 
 PORT, SIDECAR_PORT = 8443, 21000
 RATE_MIN = 1.5

@@ -21,9 +21,9 @@ from pathlib import Path
 
 from benchmarks.peers import InstalledAgent, Peer, is_compiled
 from benchmarks.sidecar_pairs import verdict
-from tests.support.gateways import GatewayMesh
-from tests.support.processes import rss_mib
-from tests.support.socket_peers import Load
+from tests.support.agents.processes import rss_mib
+from tests.support.gateways.gateway_agent import GatewayMesh
+from tests.support.peers.socket_peers import Load
 
 PORT, BACKEND_PORT = 8000, 8080
 SERVED_MS_MAX = 100.0

@@ -23,7 +23,7 @@ from benchmarks.sidecar_pairs import verdict
 from mesh.errors import Unreachable
 from mesh.gossip.config import LAN
 from mesh.gossip.events import MemberFailed, MemberJoined
-from tests.support.loopback import loopback_address
+from tests.support.host.loopback import loopback_address
 
 MEMBERS = 10
 CROWD = 50

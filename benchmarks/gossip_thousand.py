@@ -29,8 +29,8 @@ from mesh.gossip.messages import VERSIONS, Ack, Alive, NodeState, NodeStateEntry
 from mesh.gossip.packet import PacketCodec
 from mesh.gossip.serf_messages import encode_tags
 from mesh.gossip.stream import PushPull, StreamDecoder, encode_stream
-from tests.support.loopback import loopback_address
-from tests.support.workers import cpu_seconds
+from tests.support.agents.workers import cpu_seconds
+from tests.support.host.loopback import loopback_address
 
 MEMBERS = 1000
 SETTLE_S = 15.0  # after the join, a newcomer asks around a few more times

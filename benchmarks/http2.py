@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from benchmarks import envoy
 from benchmarks.sidecar_pairs import ADDRESS, envoy_two_hops, median, parse, rss_mib, serving, two_hops, verdict
 from benchmarks.sidecar_pairs import Result as Run
-from tests.support.workers import cpu_seconds
+from tests.support.agents.workers import cpu_seconds
 
 RATIO = 1.1
 RATIO_LARGE = 0.7

@@ -17,7 +17,7 @@ from benchmarks.sidecar_pairs import ADDRESS, parse, rss_mib, serving, verdict
 from mesh.http2 import frames
 from mesh.http2.frames import frame_head
 from mesh.proxy.sidecar_config import LimitsConfig
-from tests.support.workers import cpu_seconds
+from tests.support.agents.workers import cpu_seconds
 
 LOADS = (  # title, connections, streams on each, whether their requests end
     ("connections at rest", 10_000, 1, True),

@@ -17,9 +17,9 @@ import time
 from pathlib import Path
 
 from agent.dataplane.tls.contexts import client_context
-from tests.support.meshed_cluster import API_SIDECAR_PORT, meshed
-from tests.support.processes import AgentProcess
-from tests.support.socket_peers import TIMEOUT_S, Peer, get
+from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, meshed
+from tests.support.agents.processes import AgentProcess
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer, get
 
 BAR_MS = 200.0
 PROBE_INTERVAL_S = 0.004

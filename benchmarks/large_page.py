@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
 
-from tests.support.browsers import chromium
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
+from tests.support.host.browsers import chromium
 
 SERVICES, INSTANCES, CALLS = 500, 10, 2000
 VISITS = 5

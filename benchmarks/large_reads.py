@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from benchmarks.consul import NO_CONSUL, ConsulProcess
-from tests.support.processes import HTTP_PORT, AgentProcess, Cluster, cpu_seconds
+from tests.support.agents.processes import HTTP_PORT, AgentProcess, Cluster, cpu_seconds
 
 POLLERS = 64
 OPERATIONS = 64  # Consul's limit for one transaction

@@ -11,9 +11,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.histories import Clients, linearizable
-from tests.support.meshed_cluster import TO_API, Meshed, meshed
-from tests.support.socket_peers import Load
+from tests.support.agents.meshed_cluster import TO_API, Meshed, meshed
+from tests.support.faults.histories import Clients, linearizable
+from tests.support.peers.socket_peers import Load
 
 REQUESTS_PER_S = 500
 AFTER_S = 2.0

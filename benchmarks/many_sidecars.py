@@ -19,7 +19,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from benchmarks.sidecar_pairs import verdict
-from tests.support.processes import AgentProcess, cpu_seconds, rss_mib
+from tests.support.agents.processes import AgentProcess, cpu_seconds, rss_mib
 
 SERVICES = 2000
 FIRST_SIDECAR_PORT, FIRST_UPSTREAM_PORT = 21000, 27000

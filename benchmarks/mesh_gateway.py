@@ -28,11 +28,11 @@ from benchmarks.peers import Peer, end, is_compiled, nginx_command
 from benchmarks.service import start_service
 from benchmarks.traffic import Case, compare, heading
 from mesh.proxyconfig.server_names import instance_server_name
-from tests.support.external_servers import ExternalCa
-from tests.support.gateway_listeners import browser
-from tests.support.gateways import GatewayMesh
-from tests.support.loopback import loopback_address
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.gateways.gateway_agent import GatewayMesh
+from tests.support.gateways.gateway_listeners import browser
+from tests.support.host.loopback import loopback_address
+from tests.support.peers.external_servers import ExternalCa
 
 PORT, BACKEND_PORT = 8443, 9443
 RATE_MIN = 1.0

@@ -27,10 +27,10 @@ from benchmarks.peers import (
     nginx_command,
 )
 from benchmarks.service import start_service
-from tests.support.brokers import BrokerProcess
-from tests.support.namespaces import Host, hosts
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import get
+from tests.support.agents.brokers import BrokerProcess
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.namespaces import Host, hosts
+from tests.support.peers.socket_peers import get
 
 RATIO_MIN = 0.9
 LOOPBACK = "127.0.0.1"

@@ -26,7 +26,7 @@ from agent.system.runtime import Runtime
 from mesh.model.change import Journal
 from mesh.signals.counts import Counts
 from mesh.signals.report import EdgeSignals, Signals
-from tests.support.processes import AgentProcess, cluster_of, cpu_seconds
+from tests.support.agents.processes import AgentProcess, cluster_of, cpu_seconds
 
 SERVICES, INSTANCES, NODES, EDGES = 500, 10, 50, 2000
 OPERATIONS = 60  # of one transaction

@@ -27,9 +27,9 @@ from benchmarks import envoy, haproxy
 from benchmarks.service import start_service
 from benchmarks.tcp_sink import relays
 from mesh.proxy.access_log.formats import CONSUL_FORMAT
-from tests.support.loopback import loopback_address
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.workers import Authority
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import loopback_address
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 APPLICATION_PORT, SINK_PORT, SLOW_PORT = 8080, 8081, 8082
@@ -91,7 +91,7 @@ class InstalledAgent(AgentProcess):
 
 def find_mesh() -> str:
     """The installed program: MESH_BIN, or what `make bench` has made. Exits with status 2 when there is none."""
-    found = os.environ.get("MESH_BIN") or str(REPOSITORY / ".bench/bin/mesh")
+    found = os.environ.get("MESH_BIN") or str(REPOSITORY / ".tools/compiled/bin/mesh")
     if not os.access(found, os.X_OK):
         print(f"{found} was not found: `make bench` installs Mesh there; or set MESH_BIN", file=sys.stderr)
         raise SystemExit(2)

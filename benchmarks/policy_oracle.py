@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.envoy import find_envoy
 from mesh.authz import Policy, source_rules
 from tests.interop.envoy_rbac import envoy_policies, with_intentions
-from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
+from tests.support.sidecars.policy_cases import SERVICE, make_case, make_rules, oracle
 
 PER_SET = 10
 SETS_PER_ENVOY = 500

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.loopback import free_ports
-from tests.support.processes import cluster_of, cpu_seconds
+from tests.support.agents.processes import cluster_of, cpu_seconds
+from tests.support.host.loopback import free_ports
 
 _READY_TIMEOUT_S = 30.0
 

@@ -38,8 +38,8 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.traffic.policy import OutlierDetection, RetryPolicy
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
-from tests.support.loopback import free_ports
-from tests.support.workers import Authority, WorkerProcess, cpu_seconds
+from tests.support.agents.workers import Authority, WorkerProcess, cpu_seconds
+from tests.support.host.loopback import free_ports
 
 BODY = b"hello from the application behind the mesh\n"
 LARGE_BYTES = 1024 * 1024

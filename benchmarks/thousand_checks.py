@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from benchmarks.consul import single_servers
-from tests.support.processes import AgentProcess, cpu_seconds, wait_until
+from tests.support.agents.processes import AgentProcess, cpu_seconds, wait_until
 
 SERVICES = 1000
 BAR_PERCENT = 10.0

@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.api_reads import CONNECTIONS, PATHS, register
 from benchmarks.consul import SERVER_CORE, serving
 from benchmarks.sidecar_pairs import cpu_seconds, run_wrk, verdict
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
 
 POLICIES = 10
 RATE_MIN = 0.85

@@ -13,7 +13,11 @@ from benchmarks.service import start_service
 
 def find_traefik() -> str:
     """Return the Traefik binary. Exit with status 2 if there is none."""
-    for candidate in (os.environ.get("TRAEFIK_BIN"), str(REPOSITORY / ".traefik/bin/traefik"), shutil.which("traefik")):
+    for candidate in (
+        os.environ.get("TRAEFIK_BIN"),
+        str(REPOSITORY / ".tools/traefik/bin/traefik"),
+        shutil.which("traefik"),
+    ):
         if candidate and os.access(candidate, os.X_OK):
             return candidate
     print("Traefik was not found: `make bench` installs it; or set TRAEFIK_BIN", file=sys.stderr)

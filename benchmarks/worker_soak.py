@@ -23,8 +23,8 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.processes import cluster_of, wait_until
-from tests.support.socket_peers import Application, Peer
+from tests.support.agents.processes import cluster_of, wait_until
+from tests.support.peers.socket_peers import Application, Peer
 
 REQUESTS_PER_S = 200
 CONNECTIONS = 16

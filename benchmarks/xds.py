@@ -15,9 +15,9 @@ from pathlib import Path
 from benchmarks.envoy import find_envoy
 from benchmarks.sidecar_pairs import verdict
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
-from tests.support.envoy_peer import Peer, running
-from tests.support.loopback import free_ports
-from tests.support.processes import READY_S, AgentProcess, cpu_seconds, rss_mib, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, cpu_seconds, rss_mib, wait_until
+from tests.support.envoy.envoy_peer import Peer, running
+from tests.support.host.loopback import free_ports
 
 UPSTREAMS = 20
 SIZES = (10, 1000)  # endpoints of the cluster that changes

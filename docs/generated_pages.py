@@ -9,7 +9,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 from agent.http.request import READ
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
 
 COMMON = (*READ, "dc", "pretty")
 HEAD = """# HTTP API endpoints

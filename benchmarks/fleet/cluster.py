@@ -17,7 +17,7 @@ from pathlib import Path
 from benchmarks.fleet import meters, workload
 from benchmarks.fleet.workload import Workload
 from benchmarks.peers import REPOSITORY, InstalledAgent, _as_users, find_mesh
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
 
 SERVERS = 3
 AGENTS_PER_GENERATOR = 2500

@@ -32,7 +32,7 @@ from mesh.ca import agents
 from mesh.gossip.events import GossipEvent, MemberEvent, MemberJoined
 from mesh.gossip.members import Member
 from mesh.subscriptions import subscriber
-from tests.support.loopback import loopback_address
+from tests.support.host.loopback import loopback_address
 
 STARTING_MAX = 32  # agents of one process that start concurrently
 HANDSHAKES_MAX = 64

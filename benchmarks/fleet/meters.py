@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.processes import RPC_PORT
+from tests.support.agents.processes import RPC_PORT
 
 _SOCKET = re.compile(r" ino:(\d+)(.*)")
 _COUNTER = re.compile(r"\b(bytes_received|bytes_acked):(\d+)")

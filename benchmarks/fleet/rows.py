@@ -7,7 +7,7 @@ from statistics import median
 from benchmarks.fleet import meters, workload
 from benchmarks.fleet.cluster import Fleet, Member
 from benchmarks.fleet.meters import Cost
-from tests.support.processes import rss_mib, wait_until
+from tests.support.agents.processes import rss_mib, wait_until
 
 ROUNDS = 4
 SPREAD_S = 0.5  # time for a write to reach the followers and their subscribers

@@ -8,9 +8,9 @@ import trio
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.system.runtime import Runtime
-from tests.support.api_server import Answer, Api, all_routes, read_answer
-from tests.support.described_responses import client_of
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.api_server import Answer, Api, all_routes, read_answer
+from tests.support.state.described_responses import client_of
+from tests.support.state.state_backend import MemoryBackend
 
 
 @pytest.fixture

@@ -19,8 +19,8 @@ from agent.system.process import locked_data_dir, notify_systemd
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
 from mesh.state.fsm import Fsm
-from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
 
 
 def config(**changes) -> AgentConfig:

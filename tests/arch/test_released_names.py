@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.needs import needs_history
+from tests.support.host.needs import needs_history
 from tests.tools.record_release import RELEASED, checkout
 
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.browser.page_mesh import page_mesh
-from tests.support.browsers import Browser, chromium
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
+from tests.support.host.browsers import Browser, chromium
 
 
 @pytest.fixture(scope="session")

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import Application, Load
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.peers.socket_peers import Application, Load
 
 MARKUP = "<img src=x onerror=alert(1)>"
 TURNED = "invoice\u202egnp.exe"  # shown as invoiceexe.png by whoever lets it

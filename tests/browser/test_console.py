@@ -8,10 +8,10 @@ import httpx
 import pytest
 
 from tests.browser.page_mesh import LONG, MARKUP, TURNED
-from tests.support.browsers import needs_browser
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.browsers import needs_browser
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 LOOKS = [(360, "dark"), (1024, "light"), (1920, "dark")]
 SCREENS = [

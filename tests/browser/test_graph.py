@@ -5,9 +5,9 @@ from itertools import combinations, pairwise
 
 import pytest
 
-from tests.support.browsers import Visit, needs_browser
+from tests.support.host.browsers import Visit, needs_browser
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 TIERS = [
     ["web", "mobile", "admin", "partner-api"],

@@ -1,13 +1,11 @@
 """What somebody does with the page: with the keys alone, while things change, and while the agent is away."""
 
-import pytest
-
 from agent.system.version import VERSION
 from tests.browser.page_mesh import MARKUP
-from tests.support.browsers import needs_browser
-from tests.support.processes import AgentProcess, cluster_of
+from tests.support.agents.processes import AgentProcess, cluster_of
+from tests.support.host.browsers import needs_browser
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 
 def test_the_first_screen_says_what_fails_and_where_it_begins(browser, agent):

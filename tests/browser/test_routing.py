@@ -4,12 +4,12 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.browsers import needs_browser
-from tests.support.gateway_api import gateway, listener
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import Application, Load
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.gateways.gateway_api import gateway, listener
+from tests.support.host.browsers import needs_browser
+from tests.support.peers.socket_peers import Application, Load
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 CANARY = {"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "shop"}}
 CANARY |= {"spec": {"host": "shop", "from": "v1", "to": "v2", "percent": 25}}

@@ -5,9 +5,9 @@ from urllib.parse import quote
 import pytest
 
 from tests.browser.page_mesh import MARKUP, TURNED
-from tests.support.browsers import needs_browser
+from tests.support.host.browsers import needs_browser
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 SCREENS = [
     "topology",

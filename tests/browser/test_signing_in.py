@@ -7,10 +7,10 @@ import httpx
 import pytest
 
 from tests.browser.page_mesh import MARKUP, TURNED
-from tests.support.browsers import needs_browser
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.browsers import needs_browser
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 SECRET = "11111111-2222-3333-4444-555555555555"
 

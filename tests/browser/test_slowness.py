@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from tests.support.browsers import needs_browser
+from tests.support.host.browsers import needs_browser
 
-pytestmark = [pytest.mark.e2e, needs_browser]
+pytestmark = needs_browser
 
 _DRAWN = """async ({ h, draw }, states) => {
   const describe = ({ isLong, isTold, rows }) => [

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.support.namespaces import Host, ip
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
+from tests.support.host.namespaces import Host, ip
 
 GATEWAY_PORT = 8443
 

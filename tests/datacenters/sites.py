@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from tests.datacenters.network import GATEWAY_PORT, Lan, Wan
-from tests.support.gateways import GatewayMesh, listens
-from tests.support.processes import AgentProcess, Cluster, is_alive, wait_until
-from tests.support.socket_peers import Application, Load, get
+from tests.support.agents.processes import AgentProcess, Cluster, is_alive, wait_until
+from tests.support.gateways.gateway_agent import GatewayMesh, listens
+from tests.support.peers.socket_peers import Application, Load, get
 
 WAIT_S = 120.0
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}

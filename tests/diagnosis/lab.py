@@ -15,8 +15,8 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import get
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.peers.socket_peers import get
 
 APP_PORT, API_SIDECAR_PORT, WEB_SIDECAR_PORT, UPSTREAM_PORT = 8080, 21000, 21001, 9191
 PATIENCE_S = 90.0

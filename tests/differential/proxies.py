@@ -3,9 +3,9 @@
 import contextlib
 
 from agent.dataplane.control import Ack
-from tests.support.envoy_peer import HTTP, endpoint, running
-from tests.support.loopback import free_ports
-from tests.support.mesh_pair import Pair
+from tests.support.envoy.envoy_peer import HTTP, endpoint, running
+from tests.support.host.loopback import free_ports
+from tests.support.sidecars.mesh_pair import Pair
 
 OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 # By default Envoy drops trailers over HTTP/1.1.

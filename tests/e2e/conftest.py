@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.proxies import Proxies
+from tests.support.agents.proxies import Proxies
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@
 import tarfile
 from pathlib import Path
 
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
 from tests.tools.record_release import SETTINGS
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.http2_peers import GOOD, GRPC, OK, App, Client, connect
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.peers.http2_peers import GOOD, GRPC, OK, App, Client, connect
 
 FIRST_APP_PORT, FIRST_SIDECAR_PORT, FIRST_UPSTREAM_PORT = 18000, 21000, 19000
 

@@ -5,7 +5,7 @@ import json
 
 from mesh.acl.rights import RESOURCES, WITHOUT_NAMES
 from mesh.model.acl import ANONYMOUS_ACCESSOR
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
 
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
 SETTINGS = {

@@ -11,10 +11,8 @@ from click.testing import CliRunner, Result
 from consul.exceptions import ACLPermissionDenied
 
 from agent.cli.main import cli
-from tests.support.issuers import pem, token
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.credentials.issuers import pem, token
 
 ROOT = "root"  # as Consul's own tests call it
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent_recovery": "rescue"}}

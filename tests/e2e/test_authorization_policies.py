@@ -3,11 +3,7 @@
 import re
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.echo_services import world
-
-pytestmark = pytest.mark.e2e
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/authorization-policies.md").read_text()
 (POLICY,) = re.findall(r'```yaml title="api-readers.yaml"\n(.*?)```', PAGE, re.DOTALL)

@@ -20,12 +20,10 @@ from agent.dataplane.control import Ping as WorkerPing
 from agent.dataplane.control import frame as control_frame
 from agent.rpc.frames import Call, Hello, Purpose, message_frame, preface
 from agent.workers.process import WorkerDirectory
-from tests.support.loopback import loopback_address
-from tests.support.meshed_cluster import API_SIDECAR_PORT, TO_API, TO_ECHO, meshed
-from tests.support.processes import HTTP_PORT, RPC_PORT, SERF_PORT, rss_mib, wait_until
-from tests.support.socket_peers import TIMEOUT_S, Peer
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, TO_API, TO_ECHO, meshed
+from tests.support.agents.processes import HTTP_PORT, RPC_PORT, SERF_PORT, rss_mib, wait_until
+from tests.support.host.loopback import loopback_address
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
 SIDECAR_CONNECTIONS_MAX = 100
 MEMORY_MIB_MAX = 40.0  # growth over all attacks together

@@ -9,10 +9,8 @@ from contextlib import closing
 import pytest
 
 from tests.e2e.echo_services import Shown
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.security_resources import manifest, selector
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.resources.security_resources import manifest, selector
 
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 PORTS = {"prod": 9191, "dev": 9192, "unentitled": 9193}

@@ -18,9 +18,7 @@ from click.testing import CliRunner
 from consul.exceptions import ConsulException
 
 from agent.cli.main import cli
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 _ROOT = Path(__file__).parents[2]
 

@@ -27,9 +27,7 @@ from mesh.errors import PermissionDenied
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
 from mesh.names import SpiffeId
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 GOSSIP_KEY = "Z29zc2lwLWtleS10aGF0LWlzLWVhc3ktdG8tZmluZCE="
 RECOVERY = "recovery-token-easy-to-find"

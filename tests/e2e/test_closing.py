@@ -9,12 +9,10 @@ from pathlib import Path
 import pytest
 
 from mesh.model.formats import knows
-from tests.support.meshed_cluster import TO_API, meshed
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import Load
+from tests.support.agents.meshed_cluster import TO_API, meshed
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.peers.socket_peers import Load
 from tests.tools.record_release import FORMAT_LEVELS, RELEASED, checkout
-
-pytestmark = pytest.mark.e2e
 
 CURRENT = Path(__file__).parents[2]
 WRITES_PER_S = 200

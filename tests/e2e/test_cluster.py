@@ -8,11 +8,9 @@ from random import Random
 
 import pytest
 
-from tests.support.histories import Clients, linearizable
-from tests.support.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.faults.histories import Clients, linearizable
 from tests.tools.faults import OFTEN_COMPACTED, Faults
-
-pytestmark = pytest.mark.e2e
 
 POWER_LOSSES = int(os.environ.get("MESH_POWER_LOSSES", "2"))  # the project's bar is twenty; a few prove it daily
 

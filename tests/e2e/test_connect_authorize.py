@@ -5,9 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.processes import AgentProcess, Cluster, cluster_of, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
 
 BY_DEFAULT = {"Authorized": True, "Reason": "Default behavior configured by ACLs"}
 FROM_WEB = {"from": [{"source": {"principals": ["cluster.local/ns/default/sa/web"]}}]}

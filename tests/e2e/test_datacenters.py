@@ -11,9 +11,7 @@ import dns.message
 import dns.query
 import pytest
 
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 DNS_PORT = 8600
 

@@ -5,16 +5,13 @@ from contextlib import closing
 from pathlib import Path
 
 import httpx
-import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.meshed_cluster import API_SIDECAR_PORT, APP_PORT, TO_API, WEB_SIDECAR_PORT, Meshed
-from tests.support.needs import needs_history
-from tests.support.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, APP_PORT, TO_API, WEB_SIDECAR_PORT, Meshed
+from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.host.needs import needs_history
 from tests.tools.record_release import checkout
-
-pytestmark = pytest.mark.e2e
 
 ROOT = Path(__file__).parents[2]
 DENY, ALLOW = '-hcl=default_intention_policy = "deny"', '-hcl=default_intention_policy = "allow"'

@@ -12,9 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.namespaces import hosts, needs_namespaces
-
-pytestmark = pytest.mark.e2e
+from tests.support.host.namespaces import hosts, needs_namespaces
 
 _COMMAND = [sys.executable, "-m", "agent", "demo", "-once"]
 _ROOT = Path(__file__).parents[2]

@@ -13,9 +13,7 @@ import pytest
 
 from tests.e2e.echo_services import World
 from tests.e2e.manifest_files import ACCESS_LOG, CANARY, PERMISSIVE, RESILIENCE, STRICT
-from tests.support.loopback import loopback_address
-
-pytestmark = pytest.mark.e2e
+from tests.support.host.loopback import loopback_address
 
 
 class DemoClient:

@@ -8,11 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.meshed_cluster import TO_API, Meshed, meshed
-from tests.support.processes import wait_until
-from tests.support.socket_peers import get
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.meshed_cluster import TO_API, Meshed, meshed
+from tests.support.agents.processes import wait_until
+from tests.support.peers.socket_peers import get
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 

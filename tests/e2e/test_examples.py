@@ -7,9 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.needs import needs
-
-pytestmark = [pytest.mark.e2e, pytest.mark.interop]
+from tests.support.host.needs import needs
 
 _VM = Path(__file__).parents[2] / "examples" / "vm"
 

@@ -6,9 +6,7 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.e2e.echo_services import world
-from tests.support.security_resources import DENY_ALL, manifest, selector
-
-pytestmark = pytest.mark.e2e
+from tests.support.resources.security_resources import DENY_ALL, manifest, selector
 
 POLICY = selector(app="api") | {
     "action": "DENY",

@@ -22,10 +22,10 @@ from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import EndpointConfig, WorkerConfig
-from tests.support.loopback import free_ports, loopback_address
-from tests.support.processes import gone, is_alive
-from tests.support.socket_peers import Application, Load, Peer, get
-from tests.support.workers import Authority
+from tests.support.agents.processes import gone, is_alive
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import free_ports, loopback_address
+from tests.support.peers.socket_peers import Application, Load, Peer, get
 
 # Workers that outlive their agent are the point here: their process objects are dropped while they run.
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")

@@ -5,10 +5,8 @@ from collections import Counter
 
 import pytest
 
-from tests.support.http2_peers import App, connect, served
-from tests.support.processes import AgentProcess, Cluster, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, Cluster, wait_until
+from tests.support.peers.http2_peers import App, connect, served
 
 UPSTREAM = 9191
 GET, DROP = b"/shop.Catalog/Get", b"/shop.Catalog/Drop"

@@ -6,8 +6,6 @@ import pytest
 
 from tests.e2e.echo_services import world
 
-pytestmark = pytest.mark.e2e
-
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory):

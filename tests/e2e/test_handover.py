@@ -8,13 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
-from tests.support.mesh_pair import Pair
-from tests.support.meshed_cluster import TO_API, TO_ECHO, meshed
-from tests.support.processes import wait_until
-from tests.support.socket_peers import TIMEOUT_S, Load, Peer
+from tests.support.agents.meshed_cluster import TO_API, TO_ECHO, meshed
+from tests.support.agents.processes import wait_until
+from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
+from tests.support.sidecars.mesh_pair import Pair
 from tests.tools.record_release import RELEASED, checkout
-
-pytestmark = pytest.mark.e2e
 
 CURRENT = Path(__file__).parents[2]
 RELEASES = sorted(path.name for path in RELEASED.iterdir() if path.is_dir())

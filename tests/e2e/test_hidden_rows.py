@@ -11,10 +11,8 @@ import pytest
 
 from agent.api.middleware.permissions import PERMISSIONS
 from tests.e2e.route_samples import ENDLESS, ROOT, SETTINGS, World, sample
-from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
 
 MARKER = "marker"
 HIDDEN_NODE, HIDDEN_SERVICE, PATH = "markernode", "markerservice", "/reset/markerpath"

@@ -4,13 +4,11 @@ import contextlib
 import json
 from pathlib import Path
 
-import pytest
-
-from tests.support.needs import needs_history
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.needs import needs_history
 from tests.tools.record_release import checkout
 
-pytestmark = [pytest.mark.e2e, needs_history]
+pytestmark = needs_history
 
 OWNER = "/v1/owners/kubernetes/east"
 ENTRY = {"Kind": "service-defaults", "Name": "api_shop"}

@@ -12,10 +12,8 @@ from agent.api.middleware.permissions import PERMISSIONS
 from agent.definitions.acl_rules import RULES_MAX
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX
 from mesh.model.prepared_query import VARIABLES_MAX
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 from tests.tools.record_release import checkout
-
-pytestmark = pytest.mark.e2e
 
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
 SETTINGS = {"acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT}}}

@@ -14,10 +14,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis import GenerationMode
 
 from agent.api.openapi import field_descriptions, request_descriptions
-from tests.support.described_responses import Description
-from tests.support.processes import AgentProcess
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess
+from tests.support.state.described_responses import Description
 
 CHOICES = {  # what a path has a choice of
     "kind": "proxy-defaults", "state": "any", "type": "agent", "template": "builtin/service",

@@ -10,9 +10,7 @@ import pytest
 
 from agent.api.middleware.permissions import PERMISSIONS
 from tests.e2e.route_samples import ENDLESS, LAST, ROOT, SETTINGS, Client, World, is_denied, sample
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 STANDS_FOR = {"operator": ("mesh", "peering"), "instances": ("service", "node")}
 EITHER = {  # of rows, some take one right and some the other

@@ -8,13 +8,11 @@ from urllib.parse import quote
 import pytest
 
 from tests.e2e.echo_services import FIRST_UPSTREAM_PORT, Answer, Shown, world
-from tests.support.issuers import ISSUER, token
-from tests.support.needs import needs_history
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.security_resources import DENY_ADMIN, JWT_RULES, manifest, selector
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.credentials.issuers import ISSUER, token
+from tests.support.host.needs import needs_history
+from tests.support.resources.security_resources import DENY_ADMIN, JWT_RULES, manifest, selector
 from tests.tools.record_release import checkout
-
-pytestmark = pytest.mark.e2e
 
 API = selector(app="api")
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"

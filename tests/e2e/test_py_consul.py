@@ -8,9 +8,7 @@ import pytest
 from consul import Check
 from consul.exceptions import ACLDisabled, BadRequest, ConsulException, NotFound
 
-from tests.support.processes import Cluster, cluster_of, wait_until
-
-pytestmark = [pytest.mark.e2e, pytest.mark.interop]
+from tests.support.agents.processes import Cluster, cluster_of, wait_until
 
 
 @pytest.fixture(scope="module")

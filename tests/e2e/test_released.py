@@ -13,7 +13,7 @@ from agent.backups.snapshot_archive import blocks, read_archive
 from mesh.model.formats import ADDITIONS
 from mesh.state import snapshot
 from tests.e2e.dated_agent import server_with_data
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
 from tests.tools.record_judgements import Judged, replayed
 from tests.tools.record_release import RELEASED
 
@@ -76,7 +76,6 @@ def test_the_log_is_judged_as_the_released_version_judged_it(release: str):
         assert_kept(raw_frames(log.state), raw_frames(b"".join(fsm.snapshot()())))
 
 
-@pytest.mark.e2e
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("days_later", [0.5, 365])
 def test_a_released_data_directory_is_opened_whole(release: str, days_later: float, tmp_path: Path):

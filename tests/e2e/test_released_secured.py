@@ -9,13 +9,13 @@ from contextlib import ExitStack
 import pytest
 
 from tests.e2e.dated_agent import server_with_data
-from tests.support.namespaces import hosts, needs_namespaces
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import Application, get
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.namespaces import hosts, needs_namespaces
+from tests.support.peers.socket_peers import Application, get
 from tests.tools.record_release import RELEASED
 from tests.tools.record_secured import MANAGEMENT, READ_AND_WRITE, SERVICE_PORTS, SHOP, UPSTREAM_PORTS, with_token
 
-pytestmark = [pytest.mark.e2e, needs_namespaces]  # the recorded sidecars listen on fixed ports of 127.0.0.1
+pytestmark = [needs_namespaces]  # the recorded sidecars listen on fixed ports of 127.0.0.1
 
 RECORDED = RELEASED / "d954ec0b"
 RECORDED_ADDRESS = "127.90.175.228"  # the stored checks of its sidecars connect to it

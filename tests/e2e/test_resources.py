@@ -15,10 +15,8 @@ import pytest
 
 from tests.e2e.echo_services import Shown, world
 from tests.e2e.manifest_files import ACCESS_LOG, CANARY, PERMISSIVE, RESILIENCE, STRICT
-from tests.support.field_table import manifest
-from tests.support.istio_gateways import gateway, text_of
-
-pytestmark = pytest.mark.e2e
+from tests.support.gateways.istio_gateways import gateway, text_of
+from tests.support.resources.field_table import manifest
 
 
 def add_services(mesh):

@@ -12,10 +12,8 @@ import pytest
 
 from agent.api.middleware.permissions import PERMISSIONS
 from tests.e2e.route_samples import ROOT, SERVICE, SETTINGS, Client, World, sample
-from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
 
 END_S = 10.0  # for a loaded machine; the requests ask to wait for five minutes
 SETTLE_S = 0.5

@@ -6,10 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.security_resources import DENY_ALL, manifest
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.resources.security_resources import DENY_ALL, manifest
 
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 

@@ -13,9 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 ROOT = "root"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT}}

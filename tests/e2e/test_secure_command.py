@@ -9,9 +9,7 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
 from mesh.ca import agents
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQ=="
 Start = Callable[..., AgentProcess]

@@ -7,8 +7,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
 
 MANAGEMENT = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 PROBE_PORT = 8505

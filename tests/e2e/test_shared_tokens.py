@@ -7,9 +7,7 @@ import sys
 
 import pytest
 
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 ADMIN = "b1a7f2c0-5d5e-4f0c-9a51-3d1f8f0f7a01"
 FILE = """

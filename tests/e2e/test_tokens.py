@@ -7,9 +7,7 @@ from threading import Thread
 import pytest
 
 from tests.e2e.echo_services import world
-from tests.support.issuers import ISSUER, jwk, jwks, token
-
-pytestmark = pytest.mark.e2e
+from tests.support.credentials.issuers import ISSUER, jwk, jwks, token
 
 USERS = """\
 apiVersion: security.istio.io/v1

@@ -14,9 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import AgentProcess, wait_until
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.processes import AgentProcess, wait_until
 
 
 class Screen:

@@ -8,11 +8,9 @@ import time
 
 import pytest
 
-from tests.support.meshed_cluster import APP_PORT, TO_API, TO_ECHO, meshed
-from tests.support.processes import wait_until
-from tests.support.socket_peers import TIMEOUT_S, Load, Peer, get
-
-pytestmark = pytest.mark.e2e
+from tests.support.agents.meshed_cluster import APP_PORT, TO_API, TO_ECHO, meshed
+from tests.support.agents.processes import wait_until
+from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer, get
 
 
 @pytest.fixture(scope="module")

@@ -8,13 +8,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
-from tests.support.field_table import manifest
-from tests.support.namespaces import Host, hosts, needs_namespaces
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.proxies import Proxies
-from tests.support.socket_peers import Application, Peer, get
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.proxies import Proxies
+from tests.support.host.namespaces import Host, hosts, needs_namespaces
+from tests.support.peers.socket_peers import Application, Peer, get
+from tests.support.resources.field_table import manifest
 
-pytestmark = [pytest.mark.e2e, pytest.mark.interop, needs_namespaces]
+pytestmark = needs_namespaces
 
 APPLICATION_USER, TILL_USER = 1000, 1001  # not root, who runs the agents and their sidecars here
 

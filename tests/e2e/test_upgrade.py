@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from mesh.model.formats import LEVEL, knows
-from tests.support.needs import needs_history
-from tests.support.processes import AgentProcess, Cluster, wait_until
+from tests.support.agents.processes import AgentProcess, Cluster, wait_until
+from tests.support.host.needs import needs_history
 from tests.tools.faults import OFTEN_COMPACTED
 from tests.tools.record_release import FORMAT_LEVELS, RELEASED, checkout
 
 ROOT = Path(__file__).parents[2]
-pytestmark = [pytest.mark.e2e, needs_history]
+pytestmark = needs_history
 
 RELEASES = sorted(path.name for path in RELEASED.iterdir() if path.is_dir())
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.envoy.harness import EnvoyProxies, envoys
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
 
 
 @pytest.fixture(scope="module")

@@ -12,9 +12,9 @@ from types import ModuleType
 import pytest
 
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
-from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.proxies import Instance, Proxies
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.proxies import Instance, Proxies
+from tests.support.host.loopback import free_ports
 
 GRPC_PORT = 8502
 SETTINGS = {"ports": {"grpc": GRPC_PORT}}  # for agents without -dev

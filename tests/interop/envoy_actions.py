@@ -6,10 +6,10 @@ import threading
 
 from agent.dataplane.control import Ack
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, TargetConfig, WorkerConfig
-from tests.support.envoy_static import serving
-from tests.support.loopback import free_ports, loopback_address
-from tests.support.socket_peers import TIMEOUT_S, Peer
-from tests.support.workers import Authority, WorkerProcess
+from tests.support.agents.workers import Authority, WorkerProcess
+from tests.support.envoy.envoy_static import serving
+from tests.support.host.loopback import free_ports, loopback_address
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
 TARGETS = ("api", "other")
 

@@ -15,10 +15,10 @@ from mesh.envoy.telemetry import logging_fields
 from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, OutboundListener, TargetConfig, WorkerConfig
 from mesh.proxyconfig.listener import listener_config
 from mesh.traffic.route import RouteTable
-from tests.support.envoy_peer import HTTP, LIMIT_S, endpoint, running
-from tests.support.loopback import free_ports, loopback_address
-from tests.support.socket_peers import TIMEOUT_S, Peer
-from tests.support.workers import Authority, WorkerProcess
+from tests.support.agents.workers import Authority, WorkerProcess
+from tests.support.envoy.envoy_peer import HTTP, LIMIT_S, endpoint, running
+from tests.support.host.loopback import free_ports, loopback_address
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
 _HTTP = f"{HTTP}.network.http_connection_manager.v3.HttpConnectionManager"
 

@@ -16,10 +16,10 @@ from mesh.model.intention import split_source
 from mesh.names import ServiceRef
 from mesh.proxy.sidecar_config import InboundListener, TrustBundle
 from mesh.proxyconfig.listener import listener_config
-from tests.support.envoy_peer import LIMIT_S, endpoint, running
-from tests.support.loopback import free_ports
-from tests.support.policy_cases import SERVICE, Case
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.envoy.envoy_peer import LIMIT_S, endpoint, running
+from tests.support.host.loopback import free_ports
+from tests.support.sidecars.policy_cases import SERVICE, Case
 
 PEER = "partner"
 _AUDIT = "%DYNAMIC_METADATA(envoy.filters.http.rbac:shadow_engine_result)%"

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.traffic.route import HeaderEdits
-from tests.support.envoy_peer import LIMIT_S
-from tests.support.envoy_static import serving
-from tests.support.loopback import free_ports
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.envoy.envoy_peer import LIMIT_S
+from tests.support.envoy.envoy_static import serving
+from tests.support.host.loopback import free_ports
 
 WHICH = "x-route"  # the response header that names the rule
 

@@ -14,10 +14,10 @@ from tests.differential.conversations import grpc_conversation, http_conversatio
 from tests.differential.go_peer import GO_MINOR_MIN, go_peer, has_go
 from tests.differential.grpc_peer import grpc_peer
 from tests.differential.proxies import routes_to
-from tests.support.loopback import free_ports
-from tests.support.needs import needs
+from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 SEEDS = range(*map(int, os.environ.get("DIFFERENTIAL_SEEDS", "0:60").split(":")))
 CONCURRENT = 20

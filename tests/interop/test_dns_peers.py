@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.loopback import free_ports
-from tests.support.needs import needs
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs
 
-pytestmark = [pytest.mark.interop, needs("dig", "haproxy")]
+pytestmark = needs("dig", "haproxy")
 
 SOA = "consul. 0 IN SOA ns.consul. hostmaster.consul."
 

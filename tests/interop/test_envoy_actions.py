@@ -6,14 +6,12 @@ import os
 import random
 import re
 
-import pytest
-
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from tests.interop.action_cases import make_request, make_table
 from tests.interop.envoy_actions import both
-from tests.support.needs import needs
+from tests.support.host.needs import needs
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 TABLES = int(os.environ.get("ACTION_TABLES", "10"))  # fifty requests each
 SEED = int(os.environ.get("ACTION_SEED", "1"))

@@ -3,19 +3,17 @@
 import contextlib
 import socket
 
-import pytest
-
 from agent.dataplane.control import Ack
 from agent.dataplane.tls.contexts import client_context
 from mesh.proxy.sidecar_config import InboundListener, WorkerConfig
 from tests.interop.envoy_actions import Recorder, parsed
-from tests.support.envoy_peer import HTTP, endpoint, running
-from tests.support.loopback import free_ports, loopback_address
-from tests.support.needs import needs
-from tests.support.socket_peers import TIMEOUT_S, Peer
-from tests.support.workers import Authority, WorkerProcess
+from tests.support.agents.workers import Authority, WorkerProcess
+from tests.support.envoy.envoy_peer import HTTP, endpoint, running
+from tests.support.host.loopback import free_ports, loopback_address
+from tests.support.host.needs import needs
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 _TLS = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext"
 MODES = {  # ours and Envoy's

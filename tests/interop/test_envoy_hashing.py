@@ -12,12 +12,12 @@ from mesh.http.head import RequestHead
 from mesh.proxy.balancing import make_balancer
 from mesh.proxy.hashing import compile_request_hash, xxh64
 from mesh.traffic.policy import HashPolicy, LoadBalancing
-from tests.support.endpoints import Backend
-from tests.support.envoy_peer import running
-from tests.support.loopback import free_ports
-from tests.support.needs import needs
+from tests.support.envoy.envoy_peer import running
+from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs
+from tests.support.sidecars.endpoints import Backend
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 LIMIT_S = 20.0
 REQUESTS = 300

@@ -16,15 +16,15 @@ from mesh.traffic.effective import forward_all
 from mesh.traffic.policy import RateLimit
 from mesh.traffic.route import HeaderEdits, RouteTable, VirtualHost
 from tests.interop.envoy_logs import Backend
-from tests.support.envoy_peer import LIMIT_S
-from tests.support.envoy_static import serving
-from tests.support.issuers import ISSUER, jwks, token
-from tests.support.loopback import free_ports
-from tests.support.needs import needs
-from tests.support.port_mesh import client_hello
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.credentials.issuers import ISSUER, jwks, token
+from tests.support.envoy.envoy_peer import LIMIT_S
+from tests.support.envoy.envoy_static import serving
+from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs
+from tests.support.sidecars.port_mesh import client_hello
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 CA = Authority()
 ONLY_WEB = (SourceRule("web", "allow"),)

@@ -3,18 +3,16 @@
 import time
 from http.client import HTTPConnection
 
-import pytest
-
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers
 from mesh.jwt.rules import TokenRule
 from mesh.proxy.replies import bad_token
-from tests.support.envoy_peer import HTTP, LIMIT_S, endpoint, running
-from tests.support.issuers import ISSUER, answers, jwks
-from tests.support.loopback import free_ports
-from tests.support.needs import needs
+from tests.support.credentials.issuers import ISSUER, answers, jwks
+from tests.support.envoy.envoy_peer import HTTP, LIMIT_S, endpoint, running
+from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 
 def configuration(port, keys):

@@ -21,11 +21,11 @@ from mesh.traffic.route import (
     WeightedTarget,
 )
 from tests.interop.envoy_logs import Backend, Way, both_logs
-from tests.support.envoy_peer import HTTP, LIMIT_S
-from tests.support.needs import needs
-from tests.support.socket_peers import Peer
+from tests.support.envoy.envoy_peer import HTTP, LIMIT_S
+from tests.support.host.needs import needs
+from tests.support.peers.socket_peers import Peer
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 SAME = (
     "PROTOCOL", "RESPONSE_CODE", "RESPONSE_FLAGS", "RESPONSE_FLAGS_LONG", "RESPONSE_CODE_DETAILS", "BYTES_RECEIVED",

@@ -7,14 +7,12 @@ import os
 import random
 import time
 
-import pytest
-
 from mesh.proxy.outlier import EJECTION_KINDS, OutlierDetector
 from mesh.traffic.policy import OutlierDetection
-from tests.support.envoy_peer import LIMIT_S, endpoint, envoy, hosts
-from tests.support.needs import needs
+from tests.support.envoy.envoy_peer import LIMIT_S, endpoint, envoy, hosts
+from tests.support.host.needs import needs
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 POLICIES = 12
 REQUESTS = 60  # for each policy

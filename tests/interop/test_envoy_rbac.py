@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from dataclasses import replace
 
-import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from msgspec.structs import replace as changed
@@ -31,11 +30,11 @@ from mesh.resources.document import Document
 from mesh.resources.istio.authorization import at_port, stored_policy, with_policies
 from tests.interop.envoy_rbac import PEER, envoy_policies, inbound, request_bytes, with_intentions
 from tests.mesh.resources.istio_rules import POLICY_NAMESPACE, PORTS, SERVICES, random_call, random_policy
-from tests.support.issuers import ISSUER, jwks, token
-from tests.support.needs import needs
-from tests.support.policy_cases import SERVICE, make_case, make_rules, oracle
+from tests.support.credentials.issuers import ISSUER, jwks, token
+from tests.support.host.needs import needs
+from tests.support.sidecars.policy_cases import SERVICE, make_case, make_rules, oracle
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 SETS = int(os.environ.get("RBAC_SETS", "30"))  # of rules; ten requests each
 SEED = int(os.environ.get("RBAC_SEED", "1"))

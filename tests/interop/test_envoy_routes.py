@@ -3,20 +3,18 @@
 import os
 import random
 
-import pytest
-
 from mesh.model.matching import compile_headers
 from mesh.proxy.router import Router
 from mesh.traffic.consul import header_matches
 from mesh.traffic.fields import Table
 from tests.interop.envoy_rbac import header_of
 from tests.interop.envoy_routes import envoy_routes
-from tests.support.envoy_peer import envoy
-from tests.support.needs import needs
-from tests.support.policy_cases import make_header
-from tests.support.routing_cases import PORT, SCHEME, Case, make_head, make_table, oracle
+from tests.support.envoy.envoy_peer import envoy
+from tests.support.host.needs import needs
+from tests.support.sidecars.policy_cases import make_header
+from tests.support.sidecars.routing_cases import PORT, SCHEME, Case, make_head, make_table, oracle
 
-pytestmark = [pytest.mark.interop, needs("envoy")]
+pytestmark = needs("envoy")
 
 TABLES = int(os.environ.get("ROUTE_TABLES", "20"))  # twenty-five requests each
 SEED = int(os.environ.get("ROUTE_SEED", "1"))

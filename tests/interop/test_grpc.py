@@ -7,10 +7,8 @@ import grpc
 import pytest
 
 from mesh.proxy.sidecar_config import EndpointConfig
-from tests.support.mesh_pair import Pair
-from tests.support.socket_peers import TIMEOUT_S
-
-pytestmark = pytest.mark.interop
+from tests.support.peers.socket_peers import TIMEOUT_S
+from tests.support.sidecars.mesh_pair import Pair
 
 ODD = "\t\ntest with whitespace\r\nand Unicode BMP ☺ and non-BMP 😈\t\n"
 

@@ -13,18 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.loopback import free_ports
-from tests.support.meshed_cluster import TO_API, meshed
-from tests.support.needs import needs
-from tests.support.processes import wait_until
-from tests.support.socket_peers import Load
+from tests.support.agents.meshed_cluster import TO_API, meshed
+from tests.support.agents.processes import wait_until
+from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs
+from tests.support.peers.socket_peers import Load
 
 _HERE = Path(__file__).parent
 _MONITORING = _HERE.parents[1] / "examples" / "monitoring"
-_PROMETHEUS = _HERE.parents[1] / ".prometheus" / "bin" / "prometheus"  # Debian's knows no service discovery of Consul's
+_PROMETHEUS = _HERE.parents[1] / ".tools/prometheus/bin/prometheus"  # Debian's lacks Consul service discovery
 _QUIET = ("mesh_target_unserved_total", "== 0")  # what is empty, or 0, while all is well
-
-pytestmark = pytest.mark.interop
 
 
 @needs("promtool")
@@ -109,8 +107,7 @@ def _expressions() -> list[str]:
     return [one.replace("$service", ".*").replace("$__rate_interval", "30s") for one in found]
 
 
-@pytest.mark.e2e
-@pytest.mark.skipif(not _PROMETHEUS.exists(), reason="needs `make .prometheus/.ready`")
+@pytest.mark.skipif(not _PROMETHEUS.exists(), reason="needs `.ci/install prometheus`")
 def test_prometheus_finds_every_agent_and_the_dashboard_has_what_it_shows(tmp_path: Path) -> None:
     settings = {"telemetry": {"prometheus_retention_time": "1m", "disable_hostname": True}}
     with socket.create_server(("127.0.0.1", 0)) as collector:  # it takes spans, and says nothing

@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
 from agent.net import nft as nft_program
-from tests.support.namespaces import Host, hosts, needs_namespaces
+from tests.support.host.namespaces import Host, hosts, needs_namespaces
 
-pytestmark = [pytest.mark.interop, needs_namespaces]
+pytestmark = needs_namespaces
 
 _PORTS = ("-proxy-outbound-port=15001", "-proxy-inbound-port=21000", "-service-port=8080")
 

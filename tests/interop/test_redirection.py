@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 
 from agent.cli.local import nftables
 from mesh.redirection import Redirection
-from tests.support.namespaces import TIMEOUT_S, Host, hosts, ip, needs_namespaces
+from tests.support.host.namespaces import TIMEOUT_S, Host, hosts, ip, needs_namespaces
 
-pytestmark = [pytest.mark.interop, needs_namespaces]
+pytestmark = needs_namespaces
 
 PROXY_USER, APPLICATION_USER, OTHER_USER = 998, 1000, 1001
 SO_ORIGINAL_DST = 80  # linux/netfilter_ipv4.h

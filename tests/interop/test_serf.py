@@ -21,11 +21,11 @@ from agent.gossip.driver import GossipDriver
 from mesh.gossip.config import LAN
 from mesh.gossip.events import GossipEvent, QueryReceived, UserEventReceived
 from mesh.gossip.internal_queries import KeyAnswer, encode_key_request
-from tests.support import processes
-from tests.support.namespaces import hosts, needs_namespaces
-from tests.support.needs import needs
+from tests.support.agents import processes
+from tests.support.host.namespaces import hosts, needs_namespaces
+from tests.support.host.needs import needs
 
-pytestmark = [pytest.mark.interop, needs("serf")]
+pytestmark = needs("serf")
 # A rumour that misses somebody is repaired by the next full exchange, 30 s later at most; all else takes seconds.
 LIMIT_S = 45.0
 KEY, NEW_KEY = bytes(range(32)), bytes(range(16))

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.issuers import pem
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.credentials.issuers import pem
 
 _HERE = Path(__file__).parent
-_TERRAFORM = _HERE.parents[1] / ".terraform"
+_TERRAFORM = _HERE.parents[1] / ".tools/terraform"
 _TOFU = _TERRAFORM / "bin" / "tofu"
 ROOT = "root"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT}}
@@ -29,10 +29,8 @@ session_prefix "" { policy = "write" }
 # No provider is looked for anywhere else.
 SETTINGS = 'provider_installation {{ filesystem_mirror {{ path = "{}/plugins" }} }}\ndisable_checkpoint = true\n'
 
-pytestmark = pytest.mark.interop
 
-
-@pytest.mark.skipif(not _TOFU.exists(), reason="needs `make .terraform/.ready`")
+@pytest.mark.skipif(not _TOFU.exists(), reason="needs `.ci/install terraform`")
 def test_terraform_makes_one_of_each_and_finds_it_as_it_was(tmp_path: Path) -> None:
     agent = AgentProcess("dev", tmp_path, "-dev", settings={"acl": ACL})
     agent.start()

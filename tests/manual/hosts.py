@@ -10,8 +10,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.manual.pages import ROOT, Command, File
-from tests.support.namespaces import Host, hosts
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
+from tests.support.host.namespaces import Host, hosts
 
 RETRY_S = float(os.environ.get("MANUAL_RETRY_S", "60"))
 COMMAND_S = 180.0

@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess
 
 ROOT = Path(__file__).parents[2]
-CONSUL = ROOT / ".consul/bin/consul"
+CONSUL = ROOT / ".tools/consul/bin/consul"
 CONSUL_TOKEN = "c0c0c0c0-0000-4000-8000-000000000001"  # the management tokens
 MESH_TOKEN = "e5e5e5e5-0000-4000-8000-000000000002"
 
-needs_consul = pytest.mark.skipif(not CONSUL.exists(), reason="needs Consul: run `make .consul/.ready`")
+needs_consul = pytest.mark.skipif(not CONSUL.exists(), reason="needs Consul: run `.ci/install consul`")
 
 
 class TokenAgent(AgentProcess):

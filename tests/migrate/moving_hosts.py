@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from tests.migrate.consul import CONSUL, ConsulAgent, TokenAgent
-from tests.support.processes import is_alive, wait_until
+from tests.support.agents.processes import is_alive, wait_until
 
 # With different keys, neither cluster's gossip can reach an agent that the other started on the same address.
 CONSUL_GOSSIP_KEY = "Y29uc3VsJ3MgZ29zc2lwIQ=="

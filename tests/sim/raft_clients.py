@@ -7,7 +7,7 @@ from dataclasses import replace
 from mesh.raft.peer import Peer
 from tests.sim.raft_host import Command
 from tests.sim.raft_world import World
-from tests.support.linearizability import Operation, violation
+from tests.support.faults.linearizability import Operation, violation
 
 KEYS = "xyz"
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from mesh.gossip.config import LAN, GossipConfig
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft
 from mesh.simulation.gossip_world import GossipWorld
-from tests.support.gossip_attacks import attack
+from tests.support.faults.gossip_attacks import attack
 
 Measures = dict[str, float]
 

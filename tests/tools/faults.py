@@ -21,8 +21,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from tests.support.histories import Clients, linearizable
-from tests.support.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.faults.histories import Clients, linearizable
 
 FROZEN_S = 10.0
 SELDOM_CALLING = 12

@@ -18,7 +18,7 @@ from functools import cache
 from io import BytesIO
 from pathlib import Path
 
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 from tests.tools.record_secured import fill_secured
 
 RELEASED = Path(__file__).parents[1] / "released"

@@ -9,7 +9,7 @@ import json
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 
 MANAGEMENT = "5f0c6a52-0000-4b0c-9d57-000000000001"
 READ_AND_WRITE = "5f0c6a52-0000-4b0c-9d57-000000000002"  # has a read rule and a write rule for the same prefix

@@ -5,9 +5,9 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.support.browsers import chromium
-from tests.support.processes import AgentProcess, wait_until
-from tests.support.socket_peers import Application, Load
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.browsers import chromium
+from tests.support.peers.socket_peers import Application, Load
 
 IMAGES = Path(__file__).parents[2] / "docs/images"
 # Requests per second, by caller and upstream.

@@ -10,7 +10,7 @@ from benchmarks.fleet.workload import FLIPPED_NODE, POPULAR, Workload
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
 from mesh.model.command import Register
-from tests.support.clusters import WAIT_S, until, world
+from tests.support.agents.clusters import WAIT_S, until, world
 
 KEY = bytes(range(32))
 

@@ -18,7 +18,7 @@ from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.command import AclDelete, AclModeSet, AclSet, KvSet
 from mesh.model.query import Answer, ListAcl, ReadMeta, ReadOptions
 from mesh.state.store import Store
-from tests.support.clusters import Running, World, three_servers, until, world
+from tests.support.agents.clusters import Running, World, three_servers, until, world
 
 READ = Rule("key", "a", is_prefix=True, level="read")
 

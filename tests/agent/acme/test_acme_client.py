@@ -1,4 +1,4 @@
-"""The ACME client at a directory that misbehaves. `tests/gateways/acme_trials.py` has the one that works."""
+"""The ACME client at a directory that misbehaves. `tests/gateways/test_acme.py` has the one that works."""
 
 import http.server
 import json
@@ -14,10 +14,10 @@ from mesh.gateways.acme.orders import Order
 from mesh.gateways.acme.requests import Request
 from mesh.resources.cert_manager import Certificate, Issuer
 from mesh.traffic.sources import Source
-from tests.support.certificates import pem
-from tests.support.external_servers import ExternalCa, server_context
-from tests.support.loopback import loopback_address
-from tests.support.secrets import KEY_PEM
+from tests.support.credentials.certificates import pem
+from tests.support.credentials.secrets import KEY_PEM
+from tests.support.host.loopback import loopback_address
+from tests.support.peers.external_servers import ExternalCa, server_context
 
 CA = ExternalCa()
 

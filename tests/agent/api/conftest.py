@@ -20,9 +20,9 @@ from agent.services.local_state import LocalState
 from agent.telemetry import Metrics
 from mesh.model.catalog import Node
 from tests.agent.api.own_agent import NODE_ID, Agent, Defaults, gossip_driver
-from tests.support.certificates import NOW_S
-from tests.support.described_responses import client_of
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import NOW_S
+from tests.support.state.described_responses import client_of
+from tests.support.state.state_backend import StateBackend, WallClock
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from mesh.gossip.config import LAN
 from mesh.model.catalog import Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.proxy_defaults import with_defaults
-from tests.support.state_backend import StateBackend
+from tests.support.state.state_backend import StateBackend
 
 NODE_ID = "adf4238a-882b-9ddc-4a9d-5b6758e4159e"
 

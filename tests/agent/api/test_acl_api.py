@@ -7,8 +7,8 @@ import pytest
 
 from mesh.acl import builtin
 from mesh.model.command import AclSet
-from tests.support.api_server import Api
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.state.api_server import Api
 
 NOWHERE = "11111111-1111-1111-1111-111111111111"
 MANAGEMENT = "00000000-0000-0000-0000-000000000001"

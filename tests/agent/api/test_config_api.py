@@ -4,7 +4,7 @@ import pytest
 
 from agent.sidecars import chain_check
 from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Unreachable
-from tests.support.certificates import new_root
+from tests.support.credentials.certificates import new_root
 
 ORDERS = """apiVersion: networking.istio.io/v1
 kind: VirtualService

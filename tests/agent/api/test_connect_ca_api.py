@@ -1,8 +1,8 @@
 """/v1/connect/ca/configuration over the wire."""
 
 from agent.system.runtime import Runtime
-from tests.support.api_server import authority_of
-from tests.support.certificates import KEY, key_pem
+from tests.support.credentials.certificates import KEY, key_pem
+from tests.support.state.api_server import authority_of
 
 PATH = "/v1/connect/ca/configuration"
 

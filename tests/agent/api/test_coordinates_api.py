@@ -16,8 +16,8 @@ from mesh.coordinate import Coordinate
 from mesh.model.catalog import Node, Service
 from mesh.model.command import CoordinatesUpdate, Deregister, Register
 from mesh.model.coordinate import NodeCoordinate
-from tests.support.gossip_agents import serving
-from tests.support.state_backend import MemoryBackend
+from tests.support.agents.gossip_agents import serving
+from tests.support.state.state_backend import MemoryBackend
 
 
 def at(seconds):

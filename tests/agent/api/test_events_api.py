@@ -10,8 +10,8 @@ from agent.api.coordination.events import EventsApi
 from agent.gossip.user_events import EVENTS_MAX, UserEvents
 from agent.system.runtime import Runtime
 from mesh.model.catalog import Service
-from tests.support.gossip_agents import gossip_driver, serving
-from tests.support.state_backend import MemoryBackend
+from tests.support.agents.gossip_agents import gossip_driver, serving
+from tests.support.state.state_backend import MemoryBackend
 
 
 @asynccontextmanager

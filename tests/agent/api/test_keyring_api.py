@@ -11,7 +11,7 @@ from agent.api.operations.keyring import KeyringApi
 from agent.gossip.keyring_file import KeyringFile
 from agent.state.backends.pools import Pools
 from mesh.errors import ConfigError
-from tests.support.gossip_agents import gossip_driver, serving
+from tests.support.agents.gossip_agents import gossip_driver, serving
 
 OLD, NEW = bytes(range(32)), bytes(range(16))
 

@@ -11,8 +11,8 @@ from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.rpc.calls import OperatorCall
 from agent.system.runtime import Runtime
-from tests.support.clusters import Running, three_servers, until
-from tests.support.described_responses import client_of
+from tests.support.agents.clusters import Running, three_servers, until
+from tests.support.state.described_responses import client_of
 
 
 @asynccontextmanager

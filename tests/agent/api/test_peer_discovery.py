@@ -6,7 +6,7 @@ import trio
 from mesh.model.command import RemoteClusterDelete
 from mesh.model.remotes import Origin
 from mesh.peering.messages import Instance
-from tests.support.imports import PEERS, imports
+from tests.support.state.imports import PEERS, imports
 
 LOCAL = {"Node": "e1", "Address": "10.0.0.1", "Service": {"Service": "web", "ID": "local", "Tags": ["home"]}}
 

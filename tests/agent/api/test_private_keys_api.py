@@ -1,7 +1,7 @@
 """Private keys over the HTTP API: they go in, and never come out."""
 
-from tests.support.certificates import pem
-from tests.support.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, SHOP, reveals, secret
+from tests.support.credentials.certificates import pem
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, SHOP, reveals, secret
 
 INLINE = {"Kind": "inline-certificate", "Name": "shop", "Certificate": CHAIN, "PrivateKey": KEY_PEM}
 

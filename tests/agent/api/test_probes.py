@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 
 PROBE_PORT = 8505
 

@@ -13,7 +13,7 @@ from mesh.errors import NoLeader
 from mesh.model.catalog import Node, Service
 from mesh.model.command import Register
 from mesh.model.query import ListServiceHealth, ReadOptions
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 
 @pytest.fixture

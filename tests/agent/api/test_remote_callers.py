@@ -9,8 +9,8 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.model.remotes import Origin, RemoteCluster
 from tests.agent.api.conftest import NOW_S
-from tests.support.peerings import exports
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.state.peerings import exports
 
 
 def certified(trust_domain):

@@ -12,8 +12,8 @@ from agent.http.settings import HttpSettings
 from agent.system.runtime import Runtime
 from mesh.model.command import KvDelete, KvSet
 from mesh.model.query import GetKv, ListNodes, ReadOptions
-from tests.support.clusters import Running, three_servers, until, world
-from tests.support.described_responses import client_of
+from tests.support.agents.clusters import Running, three_servers, until, world
+from tests.support.state.described_responses import client_of
 
 PATH = "/v1/snapshot"
 

@@ -15,7 +15,7 @@ from mesh.errors import InvalidRequest, Refused
 from mesh.model.command import ConfigEntrySet, IntentionUpsert
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 DRY_RUN, ALL, LOCAL = "/v1/connect/intentions/dry-run", "/v1/connect/edges", "/v1/agent/proxy/edges"
 API = ObservedListener("api", True, 300.0, (Edge("web", "GET", "/a", 7, 0, ("/a",)),), 2)

@@ -26,8 +26,8 @@ from agent.raft.leadership import Leadership
 from agent.telemetry import Metrics
 from mesh.model.command import KvDelete, KvSet, RestoreChunk, RestoreEnd
 from mesh.raft.peer import LeadershipChanged
-from tests.support.blocked_tasks import all_blocked
-from tests.support.clusters import until, world
+from tests.support.agents.clusters import until, world
+from tests.support.host.blocked_tasks import all_blocked
 
 START_S = datetime(2026, 3, 1, tzinfo=UTC).timestamp()
 HOUR_S = 3600.0

@@ -17,7 +17,7 @@ from mesh.names import agent_spiffe_id, server_spiffe_id, service_spiffe_id
 from mesh.state import queries
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from tests.support.certificates import CA, CLUSTER_ID, KEY, NOW_S, TRUST_DOMAIN, key_pem, pem
+from tests.support.credentials.certificates import CA, CLUSTER_ID, KEY, NOW_S, TRUST_DOMAIN, key_pem, pem
 
 
 class WallClock(Runtime):

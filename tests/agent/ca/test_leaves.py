@@ -21,9 +21,9 @@ from mesh.ca.leaf import pem_to_der
 from mesh.ca.svid import verify_svid
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, Refused
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig, IssuedLeaf
-from tests.support.certificates import KEY, NOW_S
-from tests.support.root_rotation import rotate
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import KEY, NOW_S
+from tests.support.credentials.root_rotation import rotate
+from tests.support.state.state_backend import StateBackend, WallClock
 
 LIFE_S = LEAF_LIFETIME_S + authority.BACKDATE_S
 

@@ -29,8 +29,8 @@ from mesh.model.catalog import Node, Service
 from mesh.model.command import Register
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef, agent_spiffe_id, service_spiffe_id
-from tests.support.certificates import NOW_S
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import NOW_S
+from tests.support.state.state_backend import StateBackend, WallClock
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 

@@ -20,10 +20,10 @@ from mesh.model.command import Register
 from mesh.model.query import ListNodeChecks, ListNodeHealth, ListServiceHealth, ReadTransaction
 from mesh.model.transaction import CheckOperation
 from mesh.model.urls import without_password
-from tests.support.acl_states import read, rights, store_with
-from tests.support.check_targets import answer_with, listening, run_check
-from tests.support.loopback import free_ports
-from tests.support.state_backend import MemoryBackend
+from tests.support.host.loopback import free_ports
+from tests.support.peers.check_targets import answer_with, listening, run_check
+from tests.support.state.acl_states import read, rights, store_with
+from tests.support.state.state_backend import MemoryBackend
 
 SHOP = rights("service:write:shop*")
 

@@ -9,7 +9,7 @@ from agent.definitions import check_definition, service_definition
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.model.check import CheckDefinition
-from tests.support.check_targets import listening
+from tests.support.peers.check_targets import listening
 
 LOOPBACK = [ip_network("127.0.0.0/8"), ip_network("::1/128")]
 

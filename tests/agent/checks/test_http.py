@@ -10,7 +10,7 @@ import trio
 
 from agent.definitions import check_definition
 from mesh.model.check import CheckDefinition
-from tests.support.check_targets import answer_with, listening, run_check, self_signed
+from tests.support.peers.check_targets import answer_with, listening, run_check, self_signed
 
 
 def http_check(url: str, **fields: object) -> CheckDefinition:

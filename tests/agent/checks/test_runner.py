@@ -14,9 +14,9 @@ from mesh.errors import NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check, CheckStatus
 from mesh.model.command import Register
-from tests.support.check_targets import listening
-from tests.support.loopback import free_ports
-from tests.support.state_backend import MemoryBackend
+from tests.support.host.loopback import free_ports
+from tests.support.peers.check_targets import listening
+from tests.support.state.state_backend import MemoryBackend
 
 
 class Host:

@@ -17,10 +17,10 @@ from agent.checks.types.docker import ContainerOutputs
 from agent.checks.types.result import Tail
 from agent.definitions import check_definition
 from mesh.model.check import CheckStatus
-from tests.support.certificates import CA, KEY, LEAF, OTHER_KEY, key_pem, pem
-from tests.support.check_targets import health, http2_server, listening, run_check, self_signed
-from tests.support.loopback import free_ports
-from tests.support.processes import gone
+from tests.support.agents.processes import gone
+from tests.support.credentials.certificates import CA, KEY, LEAF, OTHER_KEY, key_pem, pem
+from tests.support.host.loopback import free_ports
+from tests.support.peers.check_targets import health, http2_server, listening, run_check, self_signed
 
 
 async def run(**fields: object) -> tuple[CheckStatus, str]:

@@ -33,7 +33,7 @@ from agent.cli.diagnosis.findings import (
 from agent.cli.main import cli
 from agent.cli.observability.signals_view import ServiceRow, Silent, Traffic
 from agent.sidecars.external_proxies import NOT_CONNECTED
-from tests.support.loopback import free_ports
+from tests.support.host.loopback import free_ports
 
 GIB = 2**30
 NOW = datetime(2026, 1, 1, tzinfo=UTC)

@@ -35,8 +35,8 @@ from mesh.ca import agents
 from mesh.errors import MeshError, OutcomeUnknown, Refused, Unreachable
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
-from tests.support.clusters import three_servers, until, world
-from tests.support.flaky_servers import member
+from tests.support.agents.clusters import three_servers, until, world
+from tests.support.agents.flaky_servers import member
 
 
 def are_certified(*agents) -> bool:

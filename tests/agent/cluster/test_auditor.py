@@ -9,7 +9,7 @@ from agent.raft.recovery import require_own_folder
 from mesh.errors import ConfigError, StorageFailed
 from mesh.model.command import KvSet
 from mesh.state import audit
-from tests.support.clusters import until, world
+from tests.support.agents.clusters import until, world
 
 
 def first_failure(group: BaseExceptionGroup) -> StorageFailed:

@@ -9,7 +9,7 @@ from agent.cluster.cluster_pinning import BESIDE_S, ClusterPinning
 from agent.gossip.servers import CLUSTER_TAG, ServerList
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft
 from mesh.gossip.members import Member
-from tests.support.flaky_servers import member
+from tests.support.agents.flaky_servers import member
 
 
 def server(name: str, cluster_id: str, node_id: str = "") -> Member:

@@ -8,7 +8,7 @@ from agent.gossip import servers as membership
 from mesh.errors import Refused
 from mesh.model.command import Applied, FormatsBegin, KvSet
 from mesh.model.formats import LEVEL
-from tests.support.clusters import until, world
+from tests.support.agents.clusters import until, world
 
 
 async def test_what_every_server_knows_comes_into_force_and_an_older_version_refuses_the_folder(tmp_path):

@@ -7,7 +7,7 @@ from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import Deregister, Register
 from mesh.model.query import ListImportedHealth, StandingRead
 from mesh.model.remotes import GatewayAddress, Origin
-from tests.support.clusters import WAIT_S, until, world
+from tests.support.agents.clusters import WAIT_S, until, world
 
 WEST = Origin("west")
 API = ListImportedHealth(WEST, "api")

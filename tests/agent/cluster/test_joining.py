@@ -14,7 +14,7 @@ from agent.rpc.calls import CALLS, AgentTlsCall, CreateJoinToken, JoinCall, Requ
 from agent.rpc.server import RpcServer
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
-from tests.support.clusters import three_servers, until, world
+from tests.support.agents.clusters import three_servers, until, world
 
 
 async def closed(cluster):

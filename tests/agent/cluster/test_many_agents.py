@@ -12,8 +12,8 @@ from agent.rpc.calls import AgentTlsCall, CreateJoinToken, JoinCall, RevokeAgent
 from mesh.ca import agents
 from mesh.errors import Refused
 from mesh.gossip.events import MemberJoined, MemberReaped, MemberUpdated
-from tests.support.clusters import until, world
-from tests.support.flaky_servers import member
+from tests.support.agents.clusters import until, world
+from tests.support.agents.flaky_servers import member
 
 
 async def certified_server(cluster):

@@ -21,7 +21,7 @@ from mesh.errors import Refused
 from mesh.model.agent_tls import OtherDatacenter
 from mesh.model.catalog import Node, Service
 from mesh.model.command import Deregister, KvSet, Register
-from tests.support.clusters import until, world
+from tests.support.agents.clusters import until, world
 
 BILLING = Register(Node("host", "10.0.0.1"), Service("billing", "billing"))
 ROOTS = [(agents.create_authority(agents.new_key(), serial_number=n, now_s=0).certificate_pem,) for n in (1, 2)]

@@ -14,7 +14,7 @@ from mesh.autopilot import Health as AutopilotHealth
 from mesh.autopilot import ServerFacts, may_demote
 from mesh.errors import ConfigError, Refused
 from mesh.model.command import Applied, KvSet
-from tests.support.clusters import Running, until, world
+from tests.support.agents.clusters import Running, until, world
 
 
 def roles(server: Running) -> tuple[list[str], list[str]]:

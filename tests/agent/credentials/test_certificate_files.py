@@ -13,8 +13,8 @@ from agent.credentials.resolver import Surroundings
 from agent.credentials.store import Credentials
 from mesh.errors import ConfigError
 from mesh.traffic.credentials import Credential, CredentialRef
-from tests.support.certificates import NOW_S
-from tests.support.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, OTHER_KEY_PEM
+from tests.support.credentials.certificates import NOW_S
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, OTHER_KEY_PEM
 
 
 @pytest.fixture

@@ -22,9 +22,9 @@ from mesh.model.private_keys import private_key_of
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.sources import Source
 from tests.mesh.state.state_log import Log
-from tests.support.acl_states import rights
-from tests.support.gateway_api import gateway, listener
-from tests.support.secrets import CHAIN, KEY_PEM, entries_of, secret
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, entries_of, secret
+from tests.support.gateways.gateway_api import gateway, listener
+from tests.support.state.acl_states import rights
 
 SHOP = CredentialRef("Secret", "shop", "default")
 EDGE = Service("edge", "edge", kind="api-gateway", proxy=Proxy())

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.agent.dataplane.own_sidecars import World
-from tests.support.mesh_pair import Pair
+from tests.support.sidecars.mesh_pair import Pair
 
 
 @pytest.fixture(scope="module")

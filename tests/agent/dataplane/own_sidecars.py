@@ -8,8 +8,8 @@ import trio
 from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables, _targets
-from tests.support.loopback import loopback_address
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import loopback_address
 
 AUTHORITY = Authority()
 

@@ -4,7 +4,7 @@ import contextlib
 import re
 import threading
 
-from tests.support.socket_peers import Peer
+from tests.support.peers.socket_peers import Peer
 
 _REQUEST_LINE = re.compile(rb"([A-Z-]+) ((?:/[!-~]*|\*)) HTTP/1\.1")
 _FIELD = re.compile(rb"([a-z0-9!#$%&'*+.^_`|~-]+): ([\x20-\x7e\t\x80-\xff]*)")

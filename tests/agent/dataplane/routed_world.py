@@ -9,8 +9,8 @@ from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, TargetConfig, WorkerConfig
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
-from tests.support.loopback import loopback_address
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import loopback_address
 
 AUTHORITY = Authority()
 CLOSE = "close the connection without an answer"

@@ -7,8 +7,8 @@ import threading
 from pathlib import Path
 
 from mesh.traffic.policy import PoolPolicy
-from tests.support.mesh_pair import Peer
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
+from tests.support.sidecars.mesh_pair import Peer
 
 IDLE_TIMEOUT_S = 5.0
 # The clients do not wait for responses, so a worker on a busy host still has half of their requests when they finish.

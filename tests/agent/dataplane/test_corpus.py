@@ -18,8 +18,8 @@ import pytest
 from agent.dataplane.control import Ack
 from tests.agent.dataplane.corpus_rows import ACCEPTED, CHUNKED, END, FORGED, HIDDEN, REFUSED, RESPONSES, get, post
 from tests.agent.dataplane.recording_application import RecordingApplication
-from tests.support.gateway_listeners import PORT, with_gateway
-from tests.support.socket_peers import TIMEOUT_S, Peer
+from tests.support.gateways.gateway_listeners import PORT, with_gateway
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
 LISTENERS = ["outbound", "inbound", "gateway"]
 

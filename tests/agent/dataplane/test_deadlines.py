@@ -16,7 +16,7 @@ from mesh.authz import SourceRule
 from mesh.proxy.pool import LOCAL_IDLE_TIMEOUT_S
 from mesh.proxy.sidecar_config import EndpointConfig
 from tests.agent.dataplane.own_sidecars import stop_monitors, until_end
-from tests.support.loopback import loopback_address
+from tests.support.host.loopback import loopback_address
 
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

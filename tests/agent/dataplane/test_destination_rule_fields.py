@@ -7,8 +7,8 @@ from pathlib import Path
 
 import trio
 
-from tests.support.field_table import Row, failures, manifest, uncovered
-from tests.support.manifest_mesh import manifest_mesh
+from tests.support.resources.field_table import Row, failures, manifest, uncovered
+from tests.support.sidecars.manifest_mesh import manifest_mesh
 
 KIND = "DestinationRule"
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}

@@ -10,7 +10,7 @@ from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.reactor import LANE_TURN_EVENTS, READABLE, SHORT_TURN_EVENTS, Reactor
 from agent.dataplane.io.watched import READ_BYTES, READ_BYTES_MIN
 from agent.dataplane.tls.contexts import client_context, server_context
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from mesh.proxy.sidecar_config import TerminatedTls
 from mesh.traffic.credentials import Credential
 from mesh.traffic.edge import TlsOptions
-from tests.support import certificates
-from tests.support.external_servers import ExternalCa
-from tests.support.gateway_listeners import Edge, browser, status
+from tests.support.credentials import certificates
+from tests.support.gateways.gateway_listeners import Edge, browser, status
+from tests.support.peers.external_servers import ExternalCa
 
 CA, OTHER_CA = ExternalCa(), ExternalCa("other CA")
 SHOP = CA.issue("shop.example")

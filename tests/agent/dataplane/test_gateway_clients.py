@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import AccessLogConfig, TerminatedTls
 from mesh.traffic.edge import EdgePolicy
-from tests.support.external_servers import ExternalCa
-from tests.support.gateway_listeners import Edge, status
-from tests.support.proxy_headers import version_1, version_2
-from tests.support.socket_peers import TIMEOUT_S
+from tests.support.gateways.gateway_listeners import Edge, status
+from tests.support.peers.external_servers import ExternalCa
+from tests.support.peers.proxy_headers import version_1, version_2
+from tests.support.peers.socket_peers import TIMEOUT_S
 
 BALANCER, STRANGER = "127.0.0.9", "127.0.0.10"
 BEHIND_BALANCER = EdgePolicy(trusted_proxies=(f"{BALANCER}/32",), proxy_protocol=True)

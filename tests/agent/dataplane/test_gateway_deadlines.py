@@ -16,8 +16,8 @@ from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig, TerminatedTl
 from mesh.proxyconfig.listener import GATEWAY_TCP_IDLE_TIMEOUT_S
 from mesh.traffic.edge import EdgePolicy
 from tests.agent.dataplane.own_sidecars import AUTHORITY, stop_monitors, until_end
-from tests.support.external_servers import ExternalCa
-from tests.support.gateway_listeners import Edge, browser
+from tests.support.gateways.gateway_listeners import Edge, browser
+from tests.support.peers.external_servers import ExternalCa
 
 TLS = TerminatedTls((ExternalCa().issue("shop.example"),))
 SLACK_S = 2.0

@@ -4,8 +4,8 @@ from agent.dataplane.control import Count, EndTap, Tap
 from mesh.authz.rules import SourceRule
 from mesh.proxy.tap import TapFilter
 from mesh.traffic.route import RouteTable
-from tests.support.gateway_listeners import Edge, routes_to, status
-from tests.support.socket_peers import get
+from tests.support.gateways.gateway_listeners import Edge, routes_to, status
+from tests.support.peers.socket_peers import get
 
 
 def test_an_http_request_reaches_the_service_under_the_gateways_identity(pair):

@@ -30,12 +30,12 @@ from mesh.traffic.route import (
     WeightedTarget,
 )
 from tests.agent.dataplane.recording_application import RecordingApplication
-from tests.support import http2_peers
-from tests.support.external_servers import ExternalCa
-from tests.support.gateway_listeners import Edge
-from tests.support.issuers import ISSUER, jwks, token
-from tests.support.processes import wait_until
-from tests.support.socket_peers import Application, Peer
+from tests.support.agents.processes import wait_until
+from tests.support.credentials.issuers import ISSUER, jwks, token
+from tests.support.gateways.gateway_listeners import Edge
+from tests.support.peers import http2_peers
+from tests.support.peers.external_servers import ExternalCa
+from tests.support.peers.socket_peers import Application, Peer
 
 PROXY, STRANGER, CLIENT = "127.0.0.8", "127.0.0.9", "198.51.100.7"
 TRUSTING = EdgePolicy(trusted_proxies=(PROXY,))

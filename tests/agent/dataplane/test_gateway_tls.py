@@ -18,10 +18,10 @@ from mesh.traffic.credentials import Credential
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
-from tests.support import http2_peers
-from tests.support.certificates import OTHER_KEY, key_pem
-from tests.support.external_servers import ExternalCa, ExternalServer
-from tests.support.gateway_listeners import Edge, browser, status
+from tests.support.credentials.certificates import OTHER_KEY, key_pem
+from tests.support.gateways.gateway_listeners import Edge, browser, status
+from tests.support.peers import http2_peers
+from tests.support.peers.external_servers import ExternalCa, ExternalServer
 
 CA = ExternalCa()
 SHOP, BLOG, WILD = (CA.issue(name) for name in ("shop.example", "blog.example", "*.apps.example"))

@@ -13,7 +13,7 @@ from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, read_timeout_s
 from mesh.proxy.retry import REPLAY_BYTES_MAX
 from mesh.traffic.policy import RetryPolicy
 from tests.agent.dataplane.own_sidecars import stop_monitors
-from tests.support.http2_peers import GRPC, OK, App, connect, served
+from tests.support.peers.http2_peers import GRPC, OK, App, connect, served
 
 SPOKEN = {"target": {"http2": "always"}, "local_http2": True}
 

@@ -11,7 +11,7 @@ from mesh.http2.streams import NOT_RESET
 from mesh.proxy.http_exchange import STATUS_WAIT_S
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.traffic.policy import RetryPolicy
-from tests.support.http2_peers import GRPC
+from tests.support.peers.http2_peers import GRPC
 
 RETRY = RetryPolicy(("unavailable",), retries=3, backoff_base_s=0.001, backoff_max_s=0.002)
 SUCCESS = (b"grpc-status", b"0")

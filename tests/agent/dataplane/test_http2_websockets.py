@@ -7,7 +7,7 @@ import pytest
 
 from mesh.http2.frames import settings_frame
 from mesh.proxy.sidecar_config import SourceRule
-from tests.support.http2_peers import App, connect, echo
+from tests.support.peers.http2_peers import App, connect, echo
 
 WORDS = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 CHAT = ((b"sec-websocket-version", b"13"), (b"sec-websocket-protocol", b"chat"))

@@ -9,8 +9,8 @@ import threading
 
 import pytest
 
-from tests.support.processes import wait_until
-from tests.support.socket_peers import TIMEOUT_S
+from tests.support.agents.processes import wait_until
+from tests.support.peers.socket_peers import TIMEOUT_S
 
 GET = b"GET /path?q=1 HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -7,8 +7,8 @@ import pytest
 
 from agent.dataplane.control import Ack
 from mesh.proxy.sidecar_config import EndpointConfig
-from tests.support.mesh_pair import Peer
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.sidecars.mesh_pair import Peer
 
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 

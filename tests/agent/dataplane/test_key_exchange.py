@@ -10,8 +10,8 @@ import pytest
 from agent.dataplane.tls.contexts import server_context
 from agent.net.key_exchange import offered_groups
 from mesh.proxy.sidecar_config import EndpointConfig
-from tests.support.loopback import free_ports
-from tests.support.mesh_pair import Pair
+from tests.support.host.loopback import free_ports
+from tests.support.sidecars.mesh_pair import Pair
 
 P256, P384 = 23, 24
 SLOW_HOST = """\

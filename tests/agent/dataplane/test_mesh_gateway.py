@@ -6,9 +6,9 @@ import pytest
 
 from mesh.proxy.sidecar_config import EndpointConfig, SniRouting, TargetConfig
 from mesh.proxy.sni_index import PASSES_MAX
-from tests.support.external_servers import ExternalCa, ExternalServer
-from tests.support.gateway_listeners import Edge, status
-from tests.support.loopback import loopback_address
+from tests.support.gateways.gateway_listeners import Edge, status
+from tests.support.host.loopback import loopback_address
+from tests.support.peers.external_servers import ExternalCa, ExternalServer
 
 CERTIFICATE = ExternalCa().issue("api.test")
 CLOSED = (ssl.SSLError, ConnectionError)

@@ -12,7 +12,7 @@ from agent.dataplane.io.requested_names import FRESH_S, STALE_S, TIMEOUT_S, WAIT
 from agent.dataplane.io.resolver import REFRESH_INTERVAL_S, Names
 from agent.dataplane.tables import Tables
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, TargetConfig, WorkerConfig
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 
 class Resolver(trio.abc.HostnameResolver):

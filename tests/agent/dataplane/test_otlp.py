@@ -21,7 +21,7 @@ from agent.dataplane.telemetry.otlp_metrics import encode_metrics, interval_from
 from agent.dataplane.telemetry.otlp_settings import TIMEOUT_S_MAX, collector_url, headers, timeout_s
 from agent.dataplane.telemetry.otlp_spans import Span, encode_spans, error_of
 from mesh.proxy.trace_context import TraceContext
-from tests.support.certificates import KEY, Recipe, key_pem, pem
+from tests.support.credentials.certificates import KEY, Recipe, key_pem, pem
 
 TIMEOUT_S = 10.0
 

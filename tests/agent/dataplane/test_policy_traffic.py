@@ -11,8 +11,8 @@ from mesh.authz.observed import Edge, ObservedListener
 from mesh.http.path import PathPolicy
 from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.proxy.sidecar_config import AccessLogConfig, Permission, SourceRule
-from tests.support.processes import wait_until
-from tests.support.socket_peers import TIMEOUT_S, Peer
+from tests.support.agents.processes import wait_until
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
 GET = b"GET %s HTTP/1.1\r\nHost: api\r\n%s\r\n"
 UPGRADE = b"Connection: upgrade\r\nUpgrade: websocket\r\n"

@@ -21,9 +21,9 @@ from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteClust
 from mesh.proxy.failover import PENALTY_S_MAX
 from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.proxyconfig.server_names import instance_server_name
-from tests.support.field_table import manifest
-from tests.support.managed_sidecars import settle
-from tests.support.manifest_mesh import manifest_mesh
+from tests.support.resources.field_table import manifest
+from tests.support.sidecars.managed_sidecars import settle
+from tests.support.sidecars.manifest_mesh import manifest_mesh
 
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 DENY_WEB = {"Name": "web", "Action": "deny"}

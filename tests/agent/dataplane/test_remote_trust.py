@@ -9,7 +9,7 @@ from agent.dataplane.control import Ack
 from mesh.authz import SourceRule
 from mesh.authz.peers import with_peers
 from mesh.proxy.sidecar_config import TrustBundle
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 WEST = Authority("22222222-2222-3333-4444-555555555555")
 PARTNER = Authority("33333333-2222-3333-4444-555555555555")

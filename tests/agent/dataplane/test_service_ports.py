@@ -11,10 +11,10 @@ from agent.analysis.explanation import ExplainedRequest, explain
 from agent.analysis.findings import analyse
 from agent.definitions.resources import read_resources
 from agent.rpc.traffic_calls import EdgesGathered
-from tests.support.field_table import manifest
-from tests.support.port_mesh import CLOSED, REQUEST, client_hello, exchange, port_mesh
-from tests.support.shaped_documents import TEXTS
-from tests.support.state_backend import MemoryBackend
+from tests.support.resources.field_table import manifest
+from tests.support.resources.shaped_documents import TEXTS
+from tests.support.sidecars.port_mesh import CLOSED, REQUEST, client_hello, exchange, port_mesh
+from tests.support.state.state_backend import MemoryBackend
 
 PORTS = {"http": 8080, "http-admin": 8081, "db": 8082}
 PARENT = {"group": "", "kind": "Service", "name": "api"}

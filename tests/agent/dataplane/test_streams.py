@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from mesh.proxy.sidecar_config import EndpointConfig
-from tests.support.socket_peers import TIMEOUT_S
+from tests.support.peers.socket_peers import TIMEOUT_S
 
 SIZES = (1, 100, 1448, 16_384, 65_536, 300_000)  # of pieces, at most
 

@@ -12,7 +12,7 @@ from mesh.errors import ConfigError, LimitExceeded
 from mesh.http.head import RequestHead
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxy.tap import TapFilter
-from tests.support.http2_peers import GOOD, GRPC, OK, App, connect
+from tests.support.peers.http2_peers import GOOD, GRPC, OK, App, connect
 
 GET = b"GET /x?q=1 HTTP/1.1\r\nHost: api\r\nAuthorization: secret\r\n\r\n"
 

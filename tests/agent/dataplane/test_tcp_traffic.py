@@ -7,7 +7,7 @@ import pytest
 
 from agent.dataplane.downstream.tcp import spoken
 from mesh.proxy.sidecar_config import EndpointConfig, SourceRule
-from tests.support.workers import protocols
+from tests.support.agents.workers import protocols
 
 
 def test_bytes_pass_both_ways_and_each_half_closes_on_its_own(pair):

@@ -17,7 +17,7 @@ from agent.dataplane.tls.identity import SidecarIdentity
 from mesh.errors import ConfigError, InvalidIdentity
 from mesh.names import service_spiffe_id
 from mesh.proxy.sidecar_config import SidecarConfig
-from tests.support.certificates import (
+from tests.support.credentials.certificates import (
     CA,
     CLUSTER_ID,
     KEY,

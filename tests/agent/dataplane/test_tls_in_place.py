@@ -10,8 +10,8 @@ import pytest
 from agent.dataplane.tls import records
 from agent.dataplane.tls.contexts import client_context, server_context
 from agent.dataplane.tls.records import RECORD_BYTES, RECORDS_BYTES_MAX, decrypt, encrypt, received
-from tests.support.needs import needs
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.host.needs import needs
 
 AUTHORITY = Authority()
 TIMEOUT_S = 60

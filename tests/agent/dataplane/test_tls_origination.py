@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from mesh.proxy.sidecar_config import EndpointConfig, OriginatedTls
 from mesh.traffic.credentials import Credential
-from tests.support.certificates import OTHER_KEY, key_pem
-from tests.support.external_servers import ExternalCa, ExternalServer, server_context
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
+from tests.support.credentials.certificates import OTHER_KEY, key_pem
+from tests.support.peers.external_servers import ExternalCa, ExternalServer, server_context
 
 CA, OTHER_CA = ExternalCa(), ExternalCa("another CA")
 SERVER = CA.issue("api.example.test", "spiffe://example.test/api", "localhost")

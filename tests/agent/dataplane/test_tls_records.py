@@ -6,7 +6,7 @@ import ssl
 import pytest
 
 from agent.dataplane.tls.contexts import client_context
-from tests.support.socket_peers import TIMEOUT_S
+from tests.support.peers.socket_peers import TIMEOUT_S
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 

@@ -9,7 +9,7 @@ from mesh.authz import source_rules
 from mesh.jwt.rules import TokenRule
 from mesh.model.intention import Intention
 from tests.agent.dataplane.test_policy_traffic import DENIED, HELLO, ask
-from tests.support.issuers import ISSUER, jwk, jwks, token
+from tests.support.credentials.issuers import ISSUER, jwk, jwks, token
 
 RULE = TokenRule(issuer=ISSUER, audiences=("api",), keys=jwks(), payload_header="x-payload")
 ASKING = source_rules([Intention("web", "api").asking({"Providers": [{"Name": "okta"}]})])

@@ -13,7 +13,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from agent.dataplane.control import Ack
 from agent.dataplane.telemetry.tracing import Tracer
 from mesh.proxy.trace_context import RemoteContext, read_context
-from tests.support.http2_peers import GRPC, OK, App, connect
+from tests.support.peers.http2_peers import GRPC, OK, App, connect
 
 TRACE_ID = 0x0AF7651916CD43DD8448EB211C80319C
 SAMPLED = b"00-%032x-b7ad6b7169203331-01" % TRACE_ID

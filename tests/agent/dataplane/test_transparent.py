@@ -20,10 +20,10 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
 )
 from mesh.traffic.policy import PoolPolicy
-from tests.support.namespaces import hosts, ip, needs_namespaces
-from tests.support.processes import wait_until
-from tests.support.socket_peers import TIMEOUT_S, Peer
-from tests.support.workers import Authority, WorkerProcess, protocols
+from tests.support.agents.processes import wait_until
+from tests.support.agents.workers import Authority, WorkerProcess, protocols
+from tests.support.host.namespaces import hosts, ip, needs_namespaces
+from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
 pytestmark = needs_namespaces
 

@@ -15,7 +15,7 @@ from mesh.proxy.host_counts import no_rows
 from mesh.proxy.resources import ServedListener
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.proxyconfig.listener import listener_config
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 API = ("web-proxy", "api")
 

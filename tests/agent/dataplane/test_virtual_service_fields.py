@@ -4,8 +4,8 @@ import base64
 import re
 import socket
 
-from tests.support.field_table import Row, failures, manifest, uncovered
-from tests.support.route_probes import (
+from tests.support.resources.field_table import Row, failures, manifest, uncovered
+from tests.support.resources.route_probes import (
     ADMIN_PORT,
     HTTP_EVERYWHERE,
     ORIGIN,

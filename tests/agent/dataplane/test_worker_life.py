@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from agent.dataplane.control import Ack, Adopt, Configure, Drain, Handover, Nack, Pong, Reconfigure, Stats, frame
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import AccessLogConfig, ConfigChange, EndpointConfig, SourceRule, WorkerConfig
-from tests.support.loopback import free_ports, loopback_address
-from tests.support.mesh_pair import Pair
-from tests.support.workers import REPOSITORY, WorkerProcess
+from tests.support.agents.workers import REPOSITORY, WorkerProcess
+from tests.support.host.loopback import free_ports, loopback_address
+from tests.support.sidecars.mesh_pair import Pair
 
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

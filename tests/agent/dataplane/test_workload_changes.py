@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from tests.support.field_table import manifest
-from tests.support.port_mesh import CLOSED, REQUEST, exchange, port_mesh
+from tests.support.resources.field_table import manifest
+from tests.support.sidecars.port_mesh import CLOSED, REQUEST, exchange, port_mesh
 
 
 def deny(rule, namespace="default", **spec):

@@ -14,10 +14,10 @@ import trio
 from agent.sidecars import Tracing
 from mesh.model.command import VirtualIpsBegin
 from mesh.resources.kinds import MESH_SETTINGS
-from tests.support import issuers
-from tests.support.field_table import Row, failures, manifest, supported_fields, uncovered
-from tests.support.manifest_mesh import Application, manifest_mesh
-from tests.support.namespaces import hosts, ip, needs_namespaces
+from tests.support.credentials import issuers
+from tests.support.host.namespaces import hosts, ip, needs_namespaces
+from tests.support.resources.field_table import Row, failures, manifest, supported_fields, uncovered
+from tests.support.sidecars.manifest_mesh import Application, manifest_mesh
 
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 NAME = "app.kubernetes.io/name"

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from agent.definitions.resources import read_resources
-from tests.support.gateway_api import GROUP, gateway, listener, namespace, read, resource, route, to
+from tests.support.gateways.gateway_api import GROUP, gateway, listener, namespace, read, resource, route, to
 
 CERTIFICATE = {"certificateRefs": [{"name": "shop"}]}
 FROM = [{"group": GROUP, "kind": "HTTPRoute", "namespace": "shop"}]

@@ -9,7 +9,7 @@ from mesh.resources.document import Document, entry_of
 from mesh.resources.istio.admission import has_mesh_wide_selector
 from mesh.resources.names import labels_of
 from mesh.traffic.graph import by_name
-from tests.support.field_table import manifest
+from tests.support.resources.field_table import manifest
 
 ENTRY = "hosts: [a.example], ports: [{number: 80, name: a}]"
 HASH = "host: a, trafficPolicy: {loadBalancer: {consistentHash: {useSourceIp: true, %s}}}"

@@ -10,8 +10,8 @@ from mesh.errors import Refused
 from mesh.model.scopes import scopes_of, service_scope
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.ports import policy_at
-from tests.support.effective import effective
-from tests.support.state_backend import MemoryBackend
+from tests.support.resources.effective import effective
+from tests.support.state.state_backend import MemoryBackend
 
 API = "api.default.svc.cluster.local"
 PARENT = {"group": "", "kind": "Service", "name": "api"}

@@ -13,8 +13,8 @@ from agent.sidecars.chain_check import check_apply
 from mesh.model.command import EntriesApply
 from mesh.resources.document import Document, document_of, entry_of
 from mesh.resources.translate import translate
-from tests.support.field_table import manifest
-from tests.support.state_backend import MemoryBackend
+from tests.support.resources.field_table import manifest
+from tests.support.state.state_backend import MemoryBackend
 
 PARENT = {"group": "", "kind": "Service", "name": "api"}
 TO_API = {"route": [{"destination": {"host": "api"}}]}

@@ -15,9 +15,9 @@ from mesh.gateways.certificates import ca_problem, certificate_problem, material
 from mesh.model.private_keys import without_private_key
 from mesh.model.scopes import GATEWAYS, scopes_of
 from mesh.traffic.credentials import CredentialRef
-from tests.support.certificates import CA, KEY, OTHER_KEY, pem
-from tests.support.effective import effective
-from tests.support.secrets import CHAIN, KEY_PEM, OTHER_KEY_PEM, entries_of, reveals, secret
+from tests.support.credentials.certificates import CA, KEY, OTHER_KEY, pem
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_KEY_PEM, entries_of, reveals, secret
+from tests.support.resources.effective import effective
 
 SHOP = CredentialRef("Secret", "shop", "default")
 ROOT = pem(CA.build())

@@ -14,7 +14,7 @@ from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import AclModeSet, AclSet, PreparedQuerySet, Register
 from mesh.model.prepared_query import PreparedQuery, ServiceQuery
-from tests.support.clusters import world
+from tests.support.agents.clusters import world
 
 SIDECAR = Service("web-proxy", "p1", kind="connect-proxy", port=21000, proxy=Proxy(destination_service_name="web"))
 BOTH, NODE, SERVICE, NOBODY = "both", "node", "service", ""

@@ -23,8 +23,8 @@ from mesh.model.catalog import Node, Service
 from mesh.model.command import Register
 from mesh.model.query import Answer, ReadMeta
 from mesh.state import queries
-from tests.support.loopback import free_ports
-from tests.support.state_backend import MemoryBackend
+from tests.support.host.loopback import free_ports
+from tests.support.state.state_backend import MemoryBackend
 
 
 class ServerLike(MemoryBackend):

@@ -6,12 +6,21 @@ import time
 
 import pytest
 
-from tests.support import issuers
-from tests.support.external_servers import ExternalCa
-from tests.support.field_table import manifest
-from tests.support.gateways import gateway_mesh
-from tests.support.http2_peers import Answer, Client
-from tests.support.istio_gateways import SELECTOR, client_context, gateway, prefix, routes, server, tls_secret, to
+from tests.support.credentials import issuers
+from tests.support.gateways.gateway_agent import gateway_mesh
+from tests.support.gateways.istio_gateways import (
+    SELECTOR,
+    client_context,
+    gateway,
+    prefix,
+    routes,
+    server,
+    tls_secret,
+    to,
+)
+from tests.support.peers.external_servers import ExternalCa
+from tests.support.peers.http2_peers import Answer, Client
+from tests.support.resources.field_table import manifest
 
 CA = ExternalCa()
 WILDCARD = {"mode": "SIMPLE", "credentialName": "wildcard"}

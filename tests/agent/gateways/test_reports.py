@@ -19,8 +19,8 @@ from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
 from mesh.traffic.sources import Source
-from tests.support.gateway_api import Cluster, gateway, listener
-from tests.support.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, entries_of, secret
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, entries_of, secret
+from tests.support.gateways.gateway_api import Cluster, gateway, listener
 
 
 def test_many_problems_do_not_cut_off_the_confirmation_of_challenges():

@@ -7,12 +7,12 @@ import socket
 import pytest
 
 from mesh.gateways.reports import problems_in
-from tests.support import gateway_api
-from tests.support.external_servers import ExternalCa, ExternalServer
-from tests.support.gateways import gateway_mesh
-from tests.support.istio_gateways import gateway, routes, to
-from tests.support.loopback import loopback_address
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
+from tests.support.gateways import gateway_api
+from tests.support.gateways.gateway_agent import gateway_mesh
+from tests.support.gateways.istio_gateways import gateway, routes, to
+from tests.support.host.loopback import loopback_address
+from tests.support.peers.external_servers import ExternalCa, ExternalServer
 
 METRICS = {"telemetry": {"prometheus_retention_time": "1m"}}
 

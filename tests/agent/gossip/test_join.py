@@ -10,9 +10,9 @@ from agent.gossip.driver import GossipDriver
 from agent.gossip.join import Joining, LastRun, pauses, retry_join, without_own
 from mesh.errors import ConfigError
 from mesh.gossip.events import UserEventReceived
-from tests.support.clusters import until, world
-from tests.support.gossip_agents import gossip_driver
-from tests.support.loopback import free_ports
+from tests.support.agents.clusters import until, world
+from tests.support.agents.gossip_agents import gossip_driver
+from tests.support.host.loopback import free_ports
 
 
 def address_of(gossip: GossipDriver) -> str:

@@ -5,8 +5,8 @@ import trio.testing
 
 from agent.gossip import name_conflicts
 from agent.gossip.name_conflicts import NameConflicts
-from tests.support.clusters import until
-from tests.support.gossip_agents import gossip_driver
+from tests.support.agents.clusters import until
+from tests.support.agents.gossip_agents import gossip_driver
 
 
 async def test_the_node_that_nobody_means_by_its_name_says_what_to_do(nursery, caplog, monkeypatch):

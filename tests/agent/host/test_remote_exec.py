@@ -14,7 +14,7 @@ from mesh.model.catalog import Node
 from mesh.model.command import AclModeSet, KvLock, KvSet, Register, SessionCreate, SessionDestroy
 from mesh.model.query import ListKv, ReadOptions
 from mesh.model.session import Session
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 EVENT = UserEvent("1", "_rexec", b'{"Prefix": "_rexec", "Session": "s"}')
 

@@ -19,8 +19,8 @@ from agent.http.router import Router
 from agent.http.settings import HttpLimits, HttpSettings
 from agent.http.watchers import Watchers
 from agent.system.runtime import Runtime
-from tests.support.api_server import Answer, all_routes, read_answer
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.api_server import Answer, all_routes, read_answer
+from tests.support.state.state_backend import MemoryBackend
 
 
 @dataclass

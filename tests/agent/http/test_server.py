@@ -21,7 +21,7 @@ from agent.net.batch_listener import BatchListener
 from agent.system.runtime import Runtime
 from agent.telemetry import Metrics
 from mesh.errors import ConfigError
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 LOOPBACK = TcpListen("ports.http", "127.0.0.1", 0)
 

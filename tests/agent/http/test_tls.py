@@ -15,7 +15,7 @@ from agent.http.settings import HttpSettings
 from agent.http.tls import https_context
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
-from tests.support.api_server import read_answer
+from tests.support.state.api_server import read_answer
 
 CA = "consul-agent-ca.pem"
 SERVER, CLIENT = "dc1-server-consul-0", "dc1-client-consul-0"

@@ -11,8 +11,8 @@ from agent.jwks.key_sets import KeySets
 from mesh.errors import Unreachable
 from mesh.jwt.keys import JWKS_BYTES_MAX
 from mesh.jwt.rules import KeySource
-from tests.support.check_targets import answer_with, listening
-from tests.support.issuers import jwk, jwks
+from tests.support.credentials.issuers import jwk, jwks
+from tests.support.peers.check_targets import answer_with, listening
 
 KEYS = jwks()
 

@@ -9,8 +9,8 @@ import trio
 from agent.kubernetes.app_probes import serve_app_probes
 from mesh.errors import ConfigError
 from mesh.kubernetes.injection.probes import Action, AppProbe, AppProbes, Header
-from tests.support.check_targets import answer_with, health, http2_server, listening, self_signed
-from tests.support.loopback import free_ports
+from tests.support.host.loopback import free_ports
+from tests.support.peers.check_targets import answer_with, health, http2_server, listening, self_signed
 
 
 @asynccontextmanager

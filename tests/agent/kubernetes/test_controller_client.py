@@ -4,7 +4,7 @@ import pytest
 
 from agent.kubernetes.proxy.controller_client import open_controller_client
 from mesh.errors import Unreachable
-from tests.support.external_servers import ExternalCa, ExternalServer
+from tests.support.peers.external_servers import ExternalCa, ExternalServer
 
 
 async def test_a_certificate_from_another_ca_is_named_as_the_cause(tmp_path):

@@ -8,7 +8,7 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli.kubernetes.inject import inject
-from tests.support.certificates import CA, KEY, key_pem, pem
+from tests.support.credentials.certificates import CA, KEY, key_pem, pem
 
 CA_PEM = pem(CA.build())
 POD = "{metadata: {annotations: null}, spec: {containers: [{name: app, image: app}]}}"

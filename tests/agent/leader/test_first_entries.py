@@ -9,7 +9,7 @@ from mesh.errors import ConfigError
 from mesh.model.command import ConfigEntrySet
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import GetConfigEntry, ReadOptions
-from tests.support.state_backend import MemoryBackend, WallClock
+from tests.support.state.state_backend import MemoryBackend, WallClock
 
 FIRST = """
 data_dir = "/d"

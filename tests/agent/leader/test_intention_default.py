@@ -1,7 +1,7 @@
 """The leader stores the default intention policy of real servers."""
 
 from agent.gossip.security_tags import INTENTIONS_TAG
-from tests.support.clusters import until, world
+from tests.support.agents.clusters import until, world
 
 ALLOW = {"default_intention_policy": "allow", "sets_intention_policy": True}
 

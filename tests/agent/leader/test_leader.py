@@ -21,8 +21,8 @@ from mesh.raft.messages import HeartbeatRequest, decode_message, encode_message
 from mesh.state import queries
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from tests.support.clusters import RAFT, WAIT_S, three_servers, until, world
-from tests.support.loopback import free_ports
+from tests.support.agents.clusters import RAFT, WAIT_S, three_servers, until, world
+from tests.support.host.loopback import free_ports
 
 
 def node_names(cluster) -> list[str]:

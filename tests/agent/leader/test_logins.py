@@ -14,8 +14,8 @@ from mesh.model.command import COMMAND_CODEC, AclModeSet, AclSet, FormatsBegin
 from mesh.model.formats import LEVEL
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from tests.support.check_targets import answer_with, listening
-from tests.support.issuers import ISSUER, NOW_S, answers, jwk, jwks, pem, segment, token
+from tests.support.credentials.issuers import ISSUER, NOW_S, answers, jwk, jwks, pem, segment, token
+from tests.support.peers.check_targets import answer_with, listening
 
 
 class Leader:

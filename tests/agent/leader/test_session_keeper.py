@@ -15,7 +15,7 @@ from mesh.model.command import (
 )
 from mesh.model.query import GetKv, ReadOptions
 from mesh.model.session import Session
-from tests.support.clusters import Running, three_servers, until
+from tests.support.agents.clusters import Running, three_servers, until
 
 NEVER_NS = 60_000_000_000
 

@@ -12,8 +12,8 @@ from mesh.errors import AclDisabled, DatacenterAway, PermissionDenied, Refused, 
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclAuthMethod, AclBindingRule, AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.command import AclDelete, AclModeSet, AclSet, Applied, KvSet
 from mesh.model.query import GetKv, ListAcl, ReadOptions
-from tests.support import issuers
-from tests.support.clusters import Running, until, world
+from tests.support.agents.clusters import Running, until, world
+from tests.support.credentials import issuers
 
 ADMIN = "11111111-0000-4000-8000-000000000000"
 APP = "22222222-0000-4000-8000-000000000000"

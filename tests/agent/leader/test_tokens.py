@@ -11,8 +11,8 @@ from agent.state.watches import Watches
 from mesh.errors import AclDisabled, PermissionDenied, Refused
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclMode, AclToken
 from mesh.model.command import AclModeSet, AclSet
-from tests.support.clusters import until, world
-from tests.support.state_backend import MemoryBackend, WallClock
+from tests.support.agents.clusters import until, world
+from tests.support.state.state_backend import MemoryBackend, WallClock
 
 ON = Acl(enabled=True, default_policy="deny")
 

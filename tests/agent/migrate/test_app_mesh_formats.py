@@ -5,8 +5,8 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from agent.definitions.resources import read_resources
-from tests.support.app_mesh import converted, described, manifests, node, provided, reported, text_of
-from tests.support.app_mesh_fields import FIELDS, as_shown, as_state, as_template, bodies, every_field, run
+from tests.support.migrate.app_mesh import converted, described, manifests, node, provided, reported, text_of
+from tests.support.migrate.app_mesh_fields import FIELDS, as_shown, as_state, as_template, bodies, every_field, run
 
 
 def test_mesh_accepts_the_conversion_of_every_field():

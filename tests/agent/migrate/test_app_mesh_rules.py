@@ -7,7 +7,7 @@ import re
 import pytest
 
 from mesh.migrate.appmesh.matches import range_pattern
-from tests.support.app_mesh import (
+from tests.support.migrate.app_mesh import (
     converted,
     described,
     gateway,

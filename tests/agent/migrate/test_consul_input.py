@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from agent.cli.migrate.consul import consul
 from agent.migrate.archive import open_snapshot
 from mesh.errors import ProtocolError
-from tests.support.consul_snapshots import archive_of, key_record
+from tests.support.migrate.consul_snapshots import archive_of, key_record
 
 RECORDS = [key_record("a", b"b")]
 

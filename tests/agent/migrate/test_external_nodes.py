@@ -4,8 +4,8 @@ import pytest
 
 from agent.migrate.target import write_items
 from mesh.migrate.consul.objects import node_item
-from tests.support.consul_snapshots import uuid_of
-from tests.support.mirrors import running_world
+from tests.support.migrate.consul_snapshots import uuid_of
+from tests.support.migrate.mirrors import running_world
 
 NODE = {"Node": "db", "Address": "10.0.0.1", "ID": uuid_of(1)}
 PING = {"CheckID": "ping", "Name": "ping"}

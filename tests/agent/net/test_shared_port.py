@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from agent.net.shared_port import SharedPort
-from tests.support.loopback import free_ports
+from tests.support.host.loopback import free_ports
 
 
 def greeting(name):

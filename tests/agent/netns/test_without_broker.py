@@ -13,8 +13,8 @@ from agent.workers.socket_table import SocketTable
 from mesh.errors import ConfigError
 from mesh.proxy.sidecar_config import EndpointConfig, ListenerKey, OutboundListener, TargetConfig, WorkerConfig
 from mesh.wire import encode
-from tests.support.loopback import loopback_address
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import loopback_address
 
 
 def sidecar(address: str):

@@ -14,8 +14,8 @@ from agent.rpc.tls_stream import TlsStream
 from mesh.errors import InvalidRequest, Refused
 from mesh.model.command import Deregister
 from mesh.model.remotes import Origin
-from tests.support.clusters import until, world
-from tests.support.peerings import exports, imported_nodes, peer, sidecar, start_cluster, state
+from tests.support.agents.clusters import until, world
+from tests.support.state.peerings import exports, imported_nodes, peer, sidecar, start_cluster, state
 
 
 async def response_to(port: int, request: bytes, *, over_tls: bool) -> bytes:

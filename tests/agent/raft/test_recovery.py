@@ -24,7 +24,7 @@ from mesh.raft.messages import (
     encode_configuration,
 )
 from mesh.raft.ready import Compaction, Write
-from tests.support.clusters import three_servers, until, world
+from tests.support.agents.clusters import three_servers, until, world
 
 THREE = Configuration((Server("a", "10.0.0.1:8300"), Server("b", "10.0.0.2:8300"), Server("c", "10.0.0.3:8300")))
 ONLY_A = Configuration(THREE.voters[:1])

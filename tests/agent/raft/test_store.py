@@ -30,7 +30,7 @@ from mesh.raft.messages import (
     encode_configuration,
 )
 from mesh.raft.ready import Compaction, Write
-from tests.support.needs import needs
+from tests.support.host.needs import needs
 
 CONFIGURATION = Configuration((Server("a", "a:1"), Server("b", "b:1")))
 

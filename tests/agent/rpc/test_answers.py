@@ -13,7 +13,7 @@ from agent.raft.transport import RaftTransport
 from agent.rpc import RpcPool, RpcServer
 from mesh.errors import MeshError, NoLeader, NotLeader, Refused, Unreachable
 from tests.agent.rpc.rpc_pair import Service, listen, running, until
-from tests.support.certificates import CA, KEY, LEAF, key_pem, pem
+from tests.support.credentials.certificates import CA, KEY, LEAF, key_pem, pem
 
 
 async def test_who_asks_a_server_learns_what_time_it_is_there():

@@ -11,7 +11,7 @@ from agent.rpc.caller import Caller
 from agent.rpc.port_tls import Peer, PortTls, Shown
 from mesh.ca import agents
 from mesh.model.agent_tls import AgentTrust
-from tests.support.clusters import until
+from tests.support.agents.clusters import until
 
 
 class Changing:

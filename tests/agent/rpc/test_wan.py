@@ -17,8 +17,8 @@ from mesh.errors import DatacenterAway, OutcomeUnknown, Refused, UnknownDatacent
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberReaped
 from mesh.model.command import CaRootsSet, FormatsBegin, KvSet
 from mesh.model.query import GetKv, ReadOptions
-from tests.support.clusters import until, world
-from tests.support.flaky_servers import FlakyServer, member
+from tests.support.agents.clusters import until, world
+from tests.support.agents.flaky_servers import FlakyServer, member
 
 
 def wan_statuses(agent):

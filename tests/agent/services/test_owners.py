@@ -19,11 +19,11 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.traffic.not_followed import not_followed
-from tests.support.acl_states import rights
-from tests.support.blocked_tasks import all_blocked
-from tests.support.certificates import NOW_S
-from tests.support.managed_sidecars import Worker, settle
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import NOW_S
+from tests.support.host.blocked_tasks import all_blocked
+from tests.support.sidecars.managed_sidecars import Worker, settle
+from tests.support.state.acl_states import rights
+from tests.support.state.state_backend import StateBackend, WallClock
 
 WEB = "web-sidecar-proxy"
 NOMAD = {"Meta": {"external-source": "nomad"}}
@@ -71,7 +71,7 @@ async def started(data_dir=None, *configured):
 
 @pytest.fixture(autouse=True)
 def _without_certificates(monkeypatch):
-    monkeypatch.setattr("tests.support.managed_sidecars.check", lambda _config: None)
+    monkeypatch.setattr("tests.support.sidecars.managed_sidecars.check", lambda _config: None)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from mesh.errors import InvalidRequest
 from mesh.model.catalog import Node, Service
 from mesh.model.check import CheckDefinition
 from mesh.model.query import GetNodeServices, ReadOptions
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 RESERVED = ["serfHealth", "SERFHEALTH", "_node_maintenance", "_Service_Maintenance:web", "_node_draining"]
 

@@ -19,7 +19,7 @@ from mesh.errors import PermissionDenied
 from mesh.model.catalog import Proxy, Service
 from mesh.proxy.sidecar_config import InboundListener, SidecarConfig
 from mesh.proxyconfig.inbound import with_ports
-from tests.support.acl_states import rights
+from tests.support.state.acl_states import rights
 
 SHOP = rights("service:write:shop*", "service:read:*")
 BILLING = rights("service:write:billing*", "service:read:*")

@@ -19,7 +19,7 @@ from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check
 from mesh.model.command import Command, CommandResult, Deregister, Register, Rejected
 from mesh.model.formats import ADDITIONS, LEVEL, level_of
 from mesh.model.query import GetNodeServices, ListNodeChecks, ReadOptions
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 Clock = trio.testing.MockClock
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.certificates import NOW_S
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import NOW_S
+from tests.support.state.state_backend import StateBackend, WallClock
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.upstreams import UpstreamFacts
 from mesh.traffic.chain import compile_chain
-from tests.support.certificates import NOW_S, new_root
-from tests.support.effective import effective
+from tests.support.credentials.certificates import NOW_S, new_root
+from tests.support.resources.effective import effective
 
 ROOT = replace(new_root(now_s=NOW_S), private_key_pem="")
 ROOTS = CaRoots(ROOT.root_id, authority.trust_domain(ROOT.external_trust_domain), (ROOT,))

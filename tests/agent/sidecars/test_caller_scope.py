@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.manifest_mesh import manifest_mesh
+from tests.support.sidecars.manifest_mesh import manifest_mesh
 
 API = "api.default.svc.cluster.local"
 HTTP = {"kind": "service-defaults", "name": "api", "protocol": "http"}

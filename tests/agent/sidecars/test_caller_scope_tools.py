@@ -9,7 +9,7 @@ from agent.gossip.servers import VERSION_TAG
 from agent.sidecars.chain_check import check_apply
 from mesh.model.command import EntriesApply
 from mesh.resources.document import Document, entry_of
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.state.state_backend import StateBackend, WallClock
 
 EXTERNAL = entry_of(
     Document("ServiceEntry", "ledger", spec={"hosts": ["ledger"], "ports": [{"number": 80}], "resolution": "DNS"})

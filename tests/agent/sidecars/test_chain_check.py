@@ -7,7 +7,7 @@ import trio.testing
 
 from agent.sidecars.chain_check import check_apply, check_chains
 from mesh.model.config_entry import ConfigEntry
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 
 class Held(dict):

@@ -3,7 +3,7 @@
 from agent.sidecars.departures import INBOUND_S, OUTBOUND_S
 from mesh.model.command import IntentionUpsert
 from mesh.model.intention import Intention
-from tests.support.managed_sidecars import API_UPSTREAM, WEB, WEB_PROXY, Agent, proxy_of, running, settle
+from tests.support.sidecars.managed_sidecars import API_UPSTREAM, WEB, WEB_PROXY, Agent, proxy_of, running, settle
 
 
 async def test_services_come_and_go_and_so_do_their_watches_and_leaves(autojump_clock, backend):

@@ -12,7 +12,7 @@ from mesh.model.command import ConfigEntrySet, EntriesApply, Register, VirtualIp
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.resources import difference, merged
 from mesh.proxyconfig.virtual import PRELOAD_SERVICES
-from tests.support.managed_sidecars import WEB, Agent, proxy_of, running, settle
+from tests.support.sidecars.managed_sidecars import WEB, Agent, proxy_of, running, settle
 
 WEB_ID = "web-sidecar-proxy"
 TRANSPARENT = proxy_of("web", mode="transparent")

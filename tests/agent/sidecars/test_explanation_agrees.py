@@ -16,8 +16,8 @@ from agent.definitions.resources import read_resources
 from agent.rpc.traffic_calls import EdgesGathered
 from agent.sidecars.chain_check import check_apply
 from mesh.errors import Refused
-from tests.support.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
-from tests.support.random_configs import RandomConfig, Request, add_services, random_request
+from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
+from tests.support.sidecars.random_configs import RandomConfig, Request, add_services, random_request
 
 DEFAULT_SEEDS = "0:20"
 SEEDS = range(*map(int, os.environ.get("EXPLAIN_SEEDS", DEFAULT_SEEDS).split(":")))

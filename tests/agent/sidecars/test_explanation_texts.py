@@ -15,8 +15,8 @@ from mesh.model.command import Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.names import ServiceRef
-from tests.support.effective import effective
-from tests.support.state_backend import MemoryBackend
+from tests.support.resources.effective import effective
+from tests.support.state.state_backend import MemoryBackend
 
 TO_API = {"route": [{"destination": {"host": "api"}}]}
 PARENT = {"parentRefs": [{"kind": "Service", "name": "api"}]}

@@ -26,8 +26,9 @@ from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential, CredentialRef
 from tests.agent.sidecars.sidecar_facts import PROXY, facts
-from tests.support.effective import effective
-from tests.support.egress_manifests import (
+from tests.support.peers.external_servers import ExternalCa
+from tests.support.resources.effective import effective
+from tests.support.resources.egress_manifests import (
     backend_tls_policy,
     config_map,
     destination_rule,
@@ -37,7 +38,6 @@ from tests.support.egress_manifests import (
     tls_rule,
     virtual_service,
 )
-from tests.support.external_servers import ExternalCa
 
 HOST = "api.pay.example"
 ENTRY = service_entry(HOST, target_port=443)

@@ -13,7 +13,7 @@ from mesh.model.command import EntriesApply, Register
 from mesh.model.query import Answer, ListServiceHealth, ReadMeta
 from mesh.resources.document import Document, entry_of
 from mesh.state import queries
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 
 class NearBackend(MemoryBackend):

@@ -11,8 +11,17 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.resources.document import Document, entry_of
-from tests.support.managed_sidecars import API_UPSTREAM, WEB, WEB_PROXY, Agent, proxy_of, register_api, running, settle
-from tests.support.root_rotation import rotate
+from tests.support.credentials.root_rotation import rotate
+from tests.support.sidecars.managed_sidecars import (
+    API_UPSTREAM,
+    WEB,
+    WEB_PROXY,
+    Agent,
+    proxy_of,
+    register_api,
+    running,
+    settle,
+)
 
 ALL_REQUESTS = {"Action": "allow", "HTTP": {"PathPrefix": "/"}}
 

@@ -9,7 +9,16 @@ from mesh.model.command import ConfigEntrySet, Register, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts
 from mesh.proxyconfig.virtual import PRELOAD_SERVICES, VirtualListeners
-from tests.support.managed_sidecars import API_UPSTREAM, WEB, Agent, Worker, proxy_of, register, running, settle
+from tests.support.sidecars.managed_sidecars import (
+    API_UPSTREAM,
+    WEB,
+    Agent,
+    Worker,
+    proxy_of,
+    register,
+    running,
+    settle,
+)
 
 WEB_ID = "web-sidecar-proxy"
 LAZY = proxy_of("web", mode="transparent", config={"preload_services": 0})

@@ -10,7 +10,7 @@ from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamFacts
 from mesh.traffic.chain import compile_chain
 from tests.agent.sidecars.sidecar_facts import PROXY, facts
-from tests.support.effective import effective
+from tests.support.resources.effective import effective
 
 PAYMENTS = """
 apiVersion: networking.istio.io/v1

@@ -13,8 +13,8 @@ from mesh.model.command import EntriesApply, FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.resources.document import Document, entry_of
-from tests.support.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, selector, stored
-from tests.support.state_backend import MemoryBackend
+from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, selector, stored
+from tests.support.state.state_backend import MemoryBackend
 
 API = selector(app="api")
 CURRENT = {VERSION_TAG: "1", INTENTIONS_TAG: "inherit"}

@@ -16,8 +16,8 @@ from mesh.resources.istio.authorization import stored_policy
 from mesh.resources.istio.authorization_manifest import POLICY_VALUES_MAX
 from mesh.resources.names import labels_of
 from mesh.wire import Codec, encode
-from tests.support.effective import effective
-from tests.support.security_resources import DENY_ADMIN, applied, manifest, selector, stored
+from tests.support.resources.effective import effective
+from tests.support.resources.security_resources import DENY_ADMIN, applied, manifest, selector, stored
 
 KIND = "AuthorizationPolicy"
 ALLOW_ALL = entry_of(Document(KIND, "everybody", spec={"rules": [{}]}))

@@ -9,8 +9,8 @@ from mesh.model.catalog import VIRTUAL_NETWORK, Node, Proxy, Service
 from mesh.model.check import Check
 from mesh.model.command import Register, VirtualIpsBegin
 from mesh.resources.istio.sidecar import includes_service
-from tests.support.managed_sidecars import settle
-from tests.support.manifest_mesh import CLOSE, manifest_mesh
+from tests.support.sidecars.managed_sidecars import settle
+from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
 
 
 def resource(kind, spec, namespace="shop", name="one"):

@@ -19,9 +19,9 @@ from agent.workers.supervisor import WorkerSupervisor
 from mesh.model.catalog import Node, Service
 from mesh.model.command import IntentionDelete, IntentionUpsert, Register
 from mesh.model.intention import Intention
-from tests.support.loopback import loopback_address
-from tests.support.managed_sidecars import API_UPSTREAM, Services, proxy_of
-from tests.support.state_backend import StateBackend
+from tests.support.host.loopback import loopback_address
+from tests.support.sidecars.managed_sidecars import API_UPSTREAM, Services, proxy_of
+from tests.support.state.state_backend import StateBackend
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.proxy.resources import ListenerKey
 from mesh.signals.report import Silent
-from tests.support.managed_sidecars import API_UPSTREAM, WEB, WEB_PROXY, Agent, proxy_of, running, settle
+from tests.support.sidecars.managed_sidecars import API_UPSTREAM, WEB, WEB_PROXY, Agent, proxy_of, running, settle
 
 
 def port_taken(port):

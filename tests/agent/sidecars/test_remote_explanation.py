@@ -24,8 +24,8 @@ from mesh.model.prepared_query import Failover, PreparedQuery, ServiceQuery
 from mesh.model.query import ReadOptions
 from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteCluster
 from mesh.proxy.target_report import EndpointReport, TargetReport
-from tests.support.peerings import exports
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.peerings import exports
+from tests.support.state.state_backend import MemoryBackend
 
 DC2, EAST = Origin("dc2"), Origin(peer="east")
 GATEWAY = GatewayAddress("198.51.100.1", 8443)

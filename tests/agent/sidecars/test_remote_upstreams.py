@@ -28,7 +28,7 @@ from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, S
 from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteCluster, instance_key
 from mesh.proxyconfig.server_names import instance_server_name
 from tests.agent.sidecars.sidecar_facts import ROOT
-from tests.support.managed_sidecars import WEB, Agent, proxy_of, register_api, running, settle
+from tests.support.sidecars.managed_sidecars import WEB, Agent, proxy_of, register_api, running, settle
 
 DC2, DC3, EAST = Origin("dc2"), Origin("dc3"), Origin(peer="east")
 GATEWAYS = tuple(GatewayAddress(f"198.51.100.{number}", 8443) for number in (1, 2, 3))

@@ -36,7 +36,7 @@ from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
 from mesh.traffic.policy import OutlierDetection, RateLimit
 from tests.agent.sidecars.sidecar_facts import API, HOST, PROXY, ROOTS, facts
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 
 @settings(max_examples=400)

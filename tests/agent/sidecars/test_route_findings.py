@@ -16,7 +16,7 @@ from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
 from mesh.model.command import FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
-from tests.support.state_backend import MemoryBackend
+from tests.support.state.state_backend import MemoryBackend
 
 TO_API = [{"destination": {"host": "api"}}]
 PORTS = (ServicePort("http", 8080, default=True), ServicePort("grpc", 9090))

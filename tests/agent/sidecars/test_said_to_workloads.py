@@ -6,7 +6,7 @@ from agent.definitions.resources import read_resources
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxyconfig.render import render
 from tests.agent.sidecars.sidecar_facts import facts
-from tests.support.effective import effective
+from tests.support.resources.effective import effective
 
 BOTH = ("inbound", "outbound")
 

@@ -8,8 +8,16 @@ from mesh.authz import Policy
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.render import render, with_rules
 from tests.agent.sidecars.sidecar_facts import HOST, PROXY, facts
-from tests.support.effective import effective
-from tests.support.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, manifest, selector, stored
+from tests.support.resources.effective import effective
+from tests.support.resources.security_resources import (
+    DENY_ADMIN,
+    DENY_ALL,
+    JWT_RULES,
+    applied,
+    manifest,
+    selector,
+    stored,
+)
 
 PERMISSIVE = {"mtls": {"mode": "PERMISSIVE"}}
 PORT_LEVEL = {"portLevelMtls": {"8080": {"mode": "PERMISSIVE"}}}

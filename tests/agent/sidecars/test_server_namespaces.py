@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from mesh.model.command import Register
 from mesh.model.query import ListServiceHealth, ReadOptions
-from tests.support.manifest_mesh import manifest_mesh
+from tests.support.sidecars.manifest_mesh import manifest_mesh
 
 HOST = "api.prod.svc.cluster.local"
 TO_PROD = {

@@ -4,7 +4,7 @@ from mesh.model.catalog import Node
 from mesh.model.command import ConfigEntrySet, Deregister, IntentionUpsert, Register, VirtualIpsAssign, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
-from tests.support.managed_sidecars import WEB, WEB_PROXY, Agent, proxy_of, register, running, settle
+from tests.support.sidecars.managed_sidecars import WEB, WEB_PROXY, Agent, proxy_of, register, running, settle
 
 
 def virtual(sidecar) -> dict[str, str]:

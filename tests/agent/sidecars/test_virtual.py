@@ -15,7 +15,7 @@ from mesh.proxyconfig.virtual import SERVICES_MAX, VirtualListeners, virtual_ser
 from mesh.subscriptions.topics import sidecar_row
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.effective import traffic_config
-from tests.support.effective import effective
+from tests.support.resources.effective import effective
 
 API, DB = VirtualIp("api", "240.0.0.1"), VirtualIp("db", "240.0.0.2")
 HERE = Surroundings("dc1", "td", None)

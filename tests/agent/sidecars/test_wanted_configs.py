@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from agent.sidecars.wanted_configs import WantedConfigs
 from mesh.proxy.sidecar_config import InboundListener
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 
 def test_sidecars_collide_for_as_long_as_two_want_one_port():

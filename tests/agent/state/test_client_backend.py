@@ -16,8 +16,8 @@ from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Throttled, Unre
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberReaped
 from mesh.model.command import Applied, KvSet
 from mesh.model.query import GetKv, ReadOptions
-from tests.support.clusters import three_servers, until
-from tests.support.flaky_servers import FlakyServer, member
+from tests.support.agents.clusters import three_servers, until
+from tests.support.agents.flaky_servers import FlakyServer, member
 
 
 @asynccontextmanager

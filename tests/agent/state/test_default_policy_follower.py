@@ -11,9 +11,9 @@ from agent.state.intention_default import IntentionDefault
 from mesh.errors import NoLeader, ProtocolError, Unreachable
 from mesh.model.command import IntentionDefaultSet
 from mesh.model.query import GetIntentionDefault
-from tests.support.certificates import NOW_S
-from tests.support.managed_sidecars import WEB, WEB_PROXY, Agent, running, settle
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import NOW_S
+from tests.support.sidecars.managed_sidecars import WEB, WEB_PROXY, Agent, running, settle
+from tests.support.state.state_backend import StateBackend, WallClock
 
 OLDER = failure_to_error(error_to_failure(1, ProtocolError("unknown query")), "s1")
 

@@ -10,8 +10,8 @@ from agent.state.follow import follow
 from mesh.errors import NoLeader, Unreachable
 from mesh.model.command import KvSet
 from mesh.model.query import Answer, GetKv, ReadMeta
-from tests.support.certificates import NOW_S
-from tests.support.state_backend import StateBackend, WallClock
+from tests.support.credentials.certificates import NOW_S
+from tests.support.state.state_backend import StateBackend, WallClock
 
 
 class Script:

@@ -21,7 +21,7 @@ from mesh.model.kv import KvEntry
 from mesh.model.query import Answer, ListKv, ReadMeta, ReadOptions, ReadTransaction
 from mesh.model.transaction import KvOperation
 from mesh.state.store import Store
-from tests.support.clusters import three_servers, until
+from tests.support.agents.clusters import three_servers, until
 
 QUERY = ListKv("big/")
 ANSWER = Answer(tuple(KvEntry(f"big/{number}", b"x" * 300) for number in range(3000)), ReadMeta(7, is_less=True))

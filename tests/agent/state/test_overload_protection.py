@@ -26,7 +26,7 @@ from mesh.errors import OverBudget
 from mesh.model.command import KvSet
 from mesh.model.query import ListKv, ReadOptions
 from mesh.overload import FREE
-from tests.support.clusters import Running, three_servers, until
+from tests.support.agents.clusters import Running, three_servers, until
 
 
 def saturate(protection: OverloadProtection) -> None:

@@ -13,7 +13,7 @@ from mesh.model.command import AclModeSet, KvSet
 from mesh.model.query import GetKv, ReadOptions
 from mesh.raft.log import RaftLog
 from mesh.raft.messages import Entry, EntryKind
-from tests.support.clusters import until, world
+from tests.support.agents.clusters import until, world
 
 STALE = ReadOptions(consistency="stale")
 

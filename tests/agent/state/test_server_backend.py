@@ -23,7 +23,7 @@ from mesh.model.command import (
 )
 from mesh.model.query import GetKv, ListKv, ReadOptions, StandingRead
 from mesh.raft.messages import VoteRequest, encode_message
-from tests.support.clusters import three_servers, until, world
+from tests.support.agents.clusters import three_servers, until, world
 
 
 async def get(agent, key: str, **options):

@@ -21,7 +21,7 @@ from mesh.model.query import GetKv, ListKv, ListServiceHealth, ReadOptions, Stan
 from mesh.state import bulk
 from mesh.subscriptions.messages import BATCHES, REQUESTS, Request, Subscribe, Topic
 from mesh.wire import encode
-from tests.support.clusters import WAIT_S, three_servers, until, world
+from tests.support.agents.clusters import WAIT_S, three_servers, until, world
 
 API = ListServiceHealth("api", connect=True)
 STALE = ReadOptions(consistency="stale")

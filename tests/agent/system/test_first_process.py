@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.needs import needs
+from tests.support.host.needs import needs
 
 SCRIPT = """
 import os, signal, subprocess, sys, time

@@ -10,8 +10,8 @@ from agent.system.runtime import Runtime
 from agent.workers.failed_hosts import FailedHosts
 from agent.workers.supervisor import WorkerSupervisor
 from mesh.traffic.policy import PoolPolicy
-from tests.support.loopback import loopback_address
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import loopback_address
 
 
 def next_probe_s(address, port):

@@ -7,7 +7,7 @@ import pytest
 from agent.workers import process as process_module
 from agent.workers.process import WorkerDirectory
 from mesh.errors import ConfigError
-from tests.support.needs import needs
+from tests.support.host.needs import needs
 
 
 def test_directory_that_was_opened_to_others_is_closed_again(tmp_path):

@@ -9,7 +9,7 @@ from agent.dataplane.upstream.dialed import dial_socket
 from agent.workers.socket_table import SocketTable
 from mesh.errors import ConfigError
 from mesh.proxy.resources import ListenerKey
-from tests.support.loopback import loopback_address
+from tests.support.host.loopback import loopback_address
 
 
 def test_sockets_of_one_address_stand_alongside_and_not_beside_a_stranger():

@@ -17,9 +17,9 @@ from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig, WorkerConfig
-from tests.support.loopback import loopback_address
-from tests.support.processes import gone, is_alive
-from tests.support.workers import Authority
+from tests.support.agents.processes import gone, is_alive
+from tests.support.agents.workers import Authority
+from tests.support.host.loopback import loopback_address
 
 EMPTY = WorkerConfig(version=0)
 

@@ -5,9 +5,9 @@ import pytest
 from agent.xds.access import require_leaf
 from agent.xds.grpc import GrpcError
 from mesh.errors import PermissionDenied
-from tests.support.acl_states import rights
-from tests.support.secrets import CHAIN
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.credentials.secrets import CHAIN
+from tests.support.state.acl_states import rights
 
 CA = Authority()
 PAY = "service:write:pay"

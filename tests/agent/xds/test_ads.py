@@ -35,10 +35,10 @@ from mesh.model.catalog import Proxy
 from mesh.model.command import AclModeSet, AclSet
 from mesh.proxy.sidecar_config import InboundListener, OriginatedTls, OutboundListener, TargetConfig, WorkerConfig
 from mesh.traffic.credentials import Credential, CredentialRef
-from tests.support.acl_states import store_with
-from tests.support.blocked_tasks import all_blocked
-from tests.support.secrets import CHAIN, KEY_PEM
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
+from tests.support.credentials.secrets import CHAIN, KEY_PEM
+from tests.support.host.blocked_tasks import all_blocked
+from tests.support.state.acl_states import store_with
 
 CA = Authority()
 PROXY_ID, TOKEN, WIDE_TOKEN = "pay-sidecar-proxy", "of-pay", "of-all"

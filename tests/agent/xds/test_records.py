@@ -4,7 +4,7 @@ from agent.xds.records import ProxyRecords
 from mesh.authz import SourceRule
 from mesh.envoy.gateway import chain_name
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 CA = Authority()
 

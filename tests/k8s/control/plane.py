@@ -12,8 +12,8 @@ import httpx
 import yaml
 
 from tests.k8s.support import CHART, PATIENCE_S, ROOT, SYSTEM, apply, kubectl, run
-from tests.support.loopback import free_ports
-from tests.support.processes import AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
 
 TOKEN = "5e1f0c52-7d0b-4c5e-9a56-0c1f6f1d2a01"  # may do everything
 

@@ -20,9 +20,9 @@ import trio
 from agent.kubernetes.client import open_kube_client
 from mesh.kubernetes.kinds import ENDPOINT_SLICE, SERVICE, Key
 from tests.k8s.control.plane import control_plane, install_permissions
-from tests.k8s.control.sync_trials import endpoints, namespace, service
+from tests.k8s.control.test_sync import endpoints, namespace, service
 from tests.k8s.support import PATIENCE_S, run
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
 
 SERVICES, ENDPOINTS, CHANGES = 1000, 5, 10
 NAMESPACE, UPSTREAM_PORT = "large", 19191

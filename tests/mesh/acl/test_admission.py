@@ -30,7 +30,7 @@ from mesh.model.session import Session
 from mesh.model.transaction import CheckOperation, KvOperation, NodeOperation, ServiceOperation, SessionOperation
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from tests.support.acl_states import WEB, may, read, rights, store_with
+from tests.support.state.acl_states import WEB, may, read, rights, store_with
 
 N1 = Node("n1", "10.0.0.1")
 KEPT_ID, NEW_ID = "00000000-0000-4000-8000-000000000001", "00000000-0000-4000-8000-000000000002"

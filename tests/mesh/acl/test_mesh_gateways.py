@@ -12,7 +12,7 @@ from mesh.model.formats import LEVEL
 from mesh.model.mesh_gateways import is_authorized, with_authorization
 from mesh.model.remotes import GatewayAddress, gateway_addresses
 from mesh.model.transaction import ServiceOperation
-from tests.support.acl_states import may, rights, store_with
+from tests.support.state.acl_states import may, rights, store_with
 
 NODE = Node("n1", "10.0.0.1")
 PLAIN = Service("wan", "wan", "mesh-gateway", port=8443, proxy=Proxy())

@@ -36,7 +36,7 @@ from mesh.names import parse_spiffe_id
 from mesh.state import queries
 from mesh.state.store import Store
 from mesh.state.validation import CONFIG_KINDS
-from tests.support.acl_states import DB, PROXY, WEB, may, read, rights, store_with
+from tests.support.state.acl_states import DB, PROXY, WEB, may, read, rights, store_with
 
 
 def test_every_command_query_and_kind_has_its_rule():

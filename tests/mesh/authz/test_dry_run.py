@@ -8,7 +8,7 @@ from mesh.authz import Policy, source_rules
 from mesh.authz.dry_run import judge, replaced
 from mesh.authz.observed import OVERFLOW_PATH, Edge, EdgeTable, ObservedListener
 from mesh.model.intention import Intention
-from tests.support.policy_cases import SERVICE, make_case, make_rules
+from tests.support.sidecars.policy_cases import SERVICE, make_case, make_rules
 
 ALLOW = [Intention("web", "api", "allow")]
 

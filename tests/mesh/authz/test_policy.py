@@ -10,7 +10,7 @@ from mesh.http.head import RequestHead
 from mesh.model.intention import Intention
 from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.model.permission import Permission, permission_of
-from tests.support.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
+from tests.support.sidecars.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
 
 
 def head(method=b"GET", path=b"/", headers=(), **fields):

@@ -8,7 +8,7 @@ from mesh.authz import Policy, SourceRule, source_rules
 from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
 from mesh.authz.withdrawal import Access, withdraws
 from mesh.model.permission import Permission
-from tests.support.policy_cases import make_case, make_rules
+from tests.support.sidecars.policy_cases import make_case, make_rules
 
 WEB, CART = SourceRule("web", "allow"), SourceRule("cart", "allow")
 GET, POST = Permission("allow", methods=("GET",)), Permission("allow", methods=("POST",))

@@ -16,7 +16,7 @@ from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, Refused
 from mesh.model.ca import ROOT_LIFETIME_S, CaRoot
 from mesh.names import agent_spiffe_id, server_spiffe_id, service_spiffe_id
-from tests.support.certificates import CLUSTER_ID, KEY, NOW_S, OTHER_KEY, TRUST_DOMAIN, WEB, issue, new_root
+from tests.support.credentials.certificates import CLUSTER_ID, KEY, NOW_S, OTHER_KEY, TRUST_DOMAIN, WEB, issue, new_root
 
 ROOT = new_root(key=ec.generate_private_key(ec.SECP256R1()))
 SIGNING_KEY = authority.load_signing_key(ROOT)

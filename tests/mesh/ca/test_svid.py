@@ -21,7 +21,7 @@ from mesh.ca.svid import (
     verify_svid,
 )
 from mesh.errors import InvalidIdentity
-from tests.support.certificates import (
+from tests.support.credentials.certificates import (
     CA,
     CA_USAGE,
     KEY,

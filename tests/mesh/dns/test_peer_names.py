@@ -12,10 +12,10 @@ from mesh.dns.zone import Zone
 from mesh.model.catalog import Node, Service
 from mesh.model.command import PreparedQuerySet, Register, VirtualIpsBegin
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
-from tests.support.acl_states import store_with
-from tests.support.datacenters import outcome
-from tests.support.imports import PEERS
-from tests.support.peerings import sidecar
+from tests.support.state.acl_states import store_with
+from tests.support.state.datacenters import outcome
+from tests.support.state.imports import PEERS
+from tests.support.state.peerings import sidecar
 
 ANYWHERE = ServiceQuery("web", Failover(targets=(FailoverTarget(peer="east"),)))
 LOCAL = (VirtualIpsBegin(), sidecar("n1", "web"))

@@ -16,7 +16,7 @@ from mesh.model.command import ConfigEntrySet, PreparedQuerySet, Register, Virtu
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.prepared_query import PreparedQuery, ServiceQuery
 from mesh.state.store import Store
-from tests.support.datacenters import outcome
+from tests.support.state.datacenters import outcome
 
 SOA = "consul. 0 IN SOA ns.consul. hostmaster.consul. 99 3600 600 86400 0"
 

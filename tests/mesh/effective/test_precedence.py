@@ -12,7 +12,7 @@ from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
 from mesh.traffic.graph_change import check_effects
 from mesh.traffic.sources import Source, Sourced
-from tests.support.effective import effective
+from tests.support.resources.effective import effective
 
 API = "api.shop.svc.cluster.local"
 HOMES = {"api": "shop"}

@@ -1,4 +1,4 @@
-"""The bootstrap's settings. tests/envoy/connect_trials.py runs it in a real Envoy."""
+"""The bootstrap's settings. tests/envoy/test_connect.py runs it in a real Envoy."""
 
 import re
 

@@ -9,7 +9,7 @@ from mesh.jwt.rules import TokenRule
 from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.model.permission import Permission
 from mesh.proxy.sidecar_config import AccessLogConfig, InboundListener
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 CA = Authority()
 LEAF = CA.leaf("api")

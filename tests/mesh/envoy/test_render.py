@@ -28,7 +28,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.mesh_gateway import HOP_PROBATION
 from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 DOMAIN = "local.consul"
 INBOUND = InboundListener("10.0.0.1", 21000, "127.0.0.1", 8080, intentions=(SourceRule("front", "allow"),))

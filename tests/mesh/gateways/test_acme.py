@@ -18,10 +18,10 @@ from mesh.gateways.acme.status import certificate_conditions
 from mesh.proxy.sidecar_config import FilterChain
 from mesh.resources.document import document_of
 from mesh.resources.stored_credentials import material_of
-from tests.support.certificates import NOW_S, pem
-from tests.support.gateway_api import gateway, listener
-from tests.support.pebble import certificate, issuer
-from tests.support.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, SHOP, entries_of, secret
+from tests.support.credentials.certificates import NOW_S, pem
+from tests.support.credentials.pebble import certificate, issuer
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, SHOP, entries_of, secret
+from tests.support.gateways.gateway_api import gateway, listener
 
 HOUR_S, DAY_S = 3600, 86400
 ISSUER = issuer("https://ca.test/dir", "")

@@ -20,7 +20,7 @@ from mesh.traffic.chain import compile_chain
 from mesh.traffic.policy import Limits, Timeouts
 from mesh.traffic.route import Forward, RouteTable
 from mesh.traffic.sources import Source
-from tests.support.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
+from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
 
 OKTA = {"Kind": "jwt-provider", "Name": "okta"}
 

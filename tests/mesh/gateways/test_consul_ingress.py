@@ -8,7 +8,7 @@ from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.policy import Limits
 from mesh.traffic.route import Forward, HeaderEdits, WeightedTarget
-from tests.support.consul_gateways import HTTP_EVERYWHERE, Cluster
+from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster
 
 
 def ingress(*services: object, protocol: str = "http", tls: object = None, **fields: object) -> dict[str, object]:

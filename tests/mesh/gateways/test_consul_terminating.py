@@ -14,9 +14,9 @@ from mesh.proxyconfig.terminating import LinkFacts, RenderedLink, links_of, rend
 from mesh.proxyconfig.upstreams import UpstreamFacts
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
-from tests.support.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
-from tests.support.effective import effective
-from tests.support.gateway_api import read
+from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
+from tests.support.gateways.gateway_api import read
+from tests.support.resources.effective import effective
 
 ZONE = "default.dc1.internal.td.consul"
 NODE = Node("n1", "10.0.0.1")

@@ -10,9 +10,9 @@ from mesh.resources.gateway_api.gateway_schemas import TERMINATE_MODE
 from mesh.resources.names import labels_of
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.sources import Source
-from tests.support.field_table import manifest
-from tests.support.gateway_api import GROUP, Cluster, gateway, listener, namespace, read, resource, route
-from tests.support.secrets import CHAIN, secret
+from tests.support.credentials.secrets import CHAIN, secret
+from tests.support.gateways.gateway_api import GROUP, Cluster, gateway, listener, namespace, read, resource, route
+from tests.support.resources.field_table import manifest
 
 EDGE = Source("Gateway", "edge", "default")
 SHOP = CredentialRef("Secret", "shop", "default")

@@ -13,7 +13,7 @@ from mesh.traffic.chain import Instances, compile_backend
 from mesh.traffic.route import DirectResponse, Forward
 from mesh.traffic.sources import Source
 from mesh.traffic.tcp_route import rule_for
-from tests.support.gateway_api import GROUP, Cluster, gateway, listener, namespace, read, resource, route, to
+from tests.support.gateways.gateway_api import GROUP, Cluster, gateway, listener, namespace, read, resource, route, to
 
 ALL = {"namespaces": {"from": "All"}}
 EDGE = Source("Gateway", "edge", "default")

@@ -10,7 +10,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
-from tests.support.gateway_api import Cluster, gateway, route, to
+from tests.support.gateways.gateway_api import Cluster, gateway, route, to
 
 EDGE = Service("edge", "edge", kind="api-gateway")
 NAMES = ("a", "b", "c", "d")

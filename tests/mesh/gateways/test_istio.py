@@ -10,8 +10,8 @@ from mesh.model.scopes import GATEWAYS, MESH_WIDE, scopes_of, service_scope
 from mesh.resources.document import Document, entry_of
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.route import Forward
-from tests.support.effective import effective
-from tests.support.istio_gateways import SELECTOR, Stored, gateway, prefix, read, routes, server, to
+from tests.support.gateways.istio_gateways import SELECTOR, Stored, gateway, prefix, read, routes, server, to
+from tests.support.resources.effective import effective
 
 SIMPLE = {"mode": "SIMPLE", "credentialName": "shop"}
 FILES = {"serverCertificate": "/certs/a.pem", "privateKey": "/certs/a.key"}

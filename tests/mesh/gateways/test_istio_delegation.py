@@ -4,7 +4,7 @@ import pytest
 
 from mesh.effective.conflicts import conflicts
 from mesh.model.scopes import MESH_WIDE, scopes_of
-from tests.support.istio_gateways import Stored, gateway, manifest, prefix, read, routes, to
+from tests.support.gateways.istio_gateways import Stored, gateway, manifest, prefix, read, routes, to
 
 TEAM = {"name": "cart", "namespace": "team"}
 

@@ -16,7 +16,7 @@ from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.mesh_gateway import MeshGatewayFacts, MeshGatewayRenderer
 from mesh.proxyconfig.server_names import instance_server_name
 from mesh.wire import encode
-from tests.support.consul_gateways import Cluster
+from tests.support.gateways.consul_gateways import Cluster
 
 ZONE = "default.dc1.internal.td.consul"
 NODE = Node("n1", "10.0.0.1")

@@ -19,10 +19,10 @@ from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
 from mesh.resources.names import home_of
 from mesh.traffic.credentials import Credential
 from mesh.wire import Codec
-from tests.support.gateway_api import read
-from tests.support.istio_gateways import SELECTOR
-from tests.support.random_gateways import NAMESPACES, SERVICES, RandomManifests
-from tests.support.secrets import CHAIN, KEY_PEM
+from tests.support.credentials.secrets import CHAIN, KEY_PEM
+from tests.support.gateways.gateway_api import read
+from tests.support.gateways.istio_gateways import SELECTOR
+from tests.support.gateways.random_gateways import NAMESPACES, SERVICES, RandomManifests
 
 APIS = ("consul", "gateway-api", "istio")
 CHANGES = Codec(ConfigChange)

@@ -8,8 +8,8 @@ from mesh.model.remotes import Origin, RemoteCluster
 from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
 from tests.agent.sidecars.sidecar_facts import ROOT, facts
-from tests.support import gateway_api
-from tests.support.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
+from tests.support.gateways import gateway_api
+from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
 
 REMOTES = tuple(
     RemoteCluster(origin, "dc2", f"{name}.consul", (ROOT.root_cert_pem,))

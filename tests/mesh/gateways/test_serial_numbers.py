@@ -5,7 +5,7 @@ import warnings
 
 from mesh.ca.key_pairs import matching_key_pem
 from mesh.gateways.server_certificates import leaf_of
-from tests.support.secrets import CHAIN, KEY_PEM
+from tests.support.credentials.secrets import CHAIN, KEY_PEM
 
 
 def test_a_server_certificate_with_a_negative_serial_number_is_usable():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.gossip_attacks import attack
+from tests.support.faults.gossip_attacks import attack
 
 
 @pytest.mark.parametrize("label", ["", "pool"])

@@ -1,4 +1,4 @@
-"""The pure parts of the CNI process. `tests/k8s/host/cni_trials.py` runs the rules in a kernel."""
+"""The pure parts of the CNI process. `tests/k8s/host/test_cni.py` runs the rules in a kernel."""
 
 import json
 

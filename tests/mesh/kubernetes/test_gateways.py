@@ -26,7 +26,7 @@ from mesh.resources.istio.binding import ISTIO_GATEWAY
 from mesh.resources.istio.target_refs import target_services
 from mesh.traffic.fields import Table
 from mesh.traffic.sources import Source
-from tests.support.gateway_api import listener
+from tests.support.gateways.gateway_api import listener
 
 CONFIG = ControllerConfig(image="mesh:1")
 ODD_NAMES = ("a" * 253, "a" * 252 + "b", "a" * 64, "edge.example.com", "edge-example.com", "1st")

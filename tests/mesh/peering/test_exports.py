@@ -14,7 +14,7 @@ from mesh.model.remotes import GatewayAddress
 from mesh.peering.messages import ClusterUpdate, ServicesUpdate
 from mesh.wire import encode
 from tests.mesh.peering.sides import Pair
-from tests.support.peerings import exports, mesh_gateway, sidecar
+from tests.support.state.peerings import exports, mesh_gateway, sidecar
 
 
 def application(node, service="api", **fields):

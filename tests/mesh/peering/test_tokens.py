@@ -18,7 +18,7 @@ from mesh.peering.token import Token, decode_token, encode_token
 from mesh.state import queries, snapshot
 from mesh.wire import encode
 from tests.mesh.peering.sides import SECRET, Pair, Side, new_id
-from tests.support.peerings import exports, sidecar
+from tests.support.state.peerings import exports, sidecar
 
 ONCE = "01" * 32
 CERTIFICATE = b"the server's certificate"

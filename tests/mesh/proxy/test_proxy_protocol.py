@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from mesh.model.networks import canonical_address
 from mesh.proxy.proxy_protocol import HEADER_BYTES_MAX, InvalidProxyHeader, ProxyHeader, parse_proxy_header
-from tests.support.proxy_headers import SIGNATURE, version_1, version_2
+from tests.support.peers.proxy_headers import SIGNATURE, version_1, version_2
 
 CLIENTS = st.tuples(st.ip_addresses().map(str), st.integers(0, 65535))
 WRITERS = st.just(version_1) | st.binary(max_size=20).map(lambda more: lambda client: version_2(client, more))

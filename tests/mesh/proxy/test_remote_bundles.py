@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from mesh.model.ca import CaRoots
 from mesh.model.remotes import Origin, RemoteCluster
 from mesh.proxyconfig.remote_trust import calling_peers, remote_bundles
-from tests.support.workers import Authority
+from tests.support.agents.workers import Authority
 
 OWN, OTHER = Authority(), Authority("22222222-2222-3333-4444-555555555555")
 ROOTS = CaRoots(OWN.root.root_id, OWN.trust_domain, (OWN.root,))

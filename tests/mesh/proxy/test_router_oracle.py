@@ -7,7 +7,7 @@ from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy import route_index
 from mesh.proxy.router import Router
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
-from tests.support.routing_cases import PORT, SCHEME, make_case, make_table, oracle
+from tests.support.sidecars.routing_cases import PORT, SCHEME, make_case, make_table, oracle
 
 CASES = int(os.environ.get("ROUTE_CASES", "20000"))
 SEED = int(os.environ.get("ROUTE_SEED", "1"))

@@ -11,7 +11,7 @@ from mesh.resources.document import Document
 from mesh.resources.istio.authorization import at_port, policy_of, with_policies
 from mesh.resources.kinds import KINDS
 from mesh.resources.schema import judge
-from tests.support.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
+from tests.support.sidecars.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
 
 SPEC = next(kind.spec for kind in KINDS if kind.name == "AuthorizationPolicy")
 PATHS = ("/api/*", "/admin", "*/admin", "*", "/users/*")

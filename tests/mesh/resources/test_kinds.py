@@ -15,9 +15,9 @@ from mesh.resources.kinds import KINDS, MESH_SETTINGS
 from mesh.resources.reference import reference
 from mesh.resources.schema import Fields, Leaf, Noted, Refused, judge
 from mesh.resources.translate import translate
-from tests.support.effective import effective
-from tests.support.gateway_api import is_for_gateways
-from tests.support.shaped_documents import any_document, minimal, ways
+from tests.support.gateways.gateway_api import is_for_gateways
+from tests.support.resources.effective import effective
+from tests.support.resources.shaped_documents import any_document, minimal, ways
 
 ALL = (*KINDS, MESH_SETTINGS)
 # tests/mesh/gateways has the fields that sidecars do not see.

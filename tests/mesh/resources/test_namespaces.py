@@ -7,7 +7,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.resources.names import SCATTERED, home_of
 from mesh.traffic.chain import Instances, compile_chain
 from mesh.traffic.graph import by_name
-from tests.support.effective import effective
+from tests.support.resources.effective import effective
 
 ROUTE = """
 apiVersion: networking.istio.io/v1

@@ -10,7 +10,7 @@ from mesh.model.match import NamedMatch, StringMatch
 from mesh.resources.document import Document, entry_of
 from mesh.resources.translate import translate
 from mesh.traffic.route import DirectResponse, Redirect, RouteTable
-from tests.support.effective import effective
+from tests.support.resources.effective import effective
 
 ROUTE = [{"destination": {"host": "shop"}}]
 

@@ -8,8 +8,8 @@ from mesh.model.slices import STEP_ROWS, finished
 from mesh.peering.messages import Instance
 from mesh.state import queries
 from mesh.wire import Codec
-from tests.support.acl_states import read, rights, store_with
-from tests.support.imports import PEERS, imports
+from tests.support.state.acl_states import read, rights, store_with
+from tests.support.state.imports import PEERS, imports
 
 QUERIES = (
     q.ListNodes(), q.ListServices(), q.ListServiceNodes("web"), q.GetNodeServices("e1"), q.ListNodeChecks("e1"),

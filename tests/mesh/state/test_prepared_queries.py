@@ -28,7 +28,7 @@ from mesh.state import queries, snapshot
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from tests.mesh.state.state_changes import assert_changes_are_told
-from tests.support.datacenters import outcome
+from tests.support.state.datacenters import outcome
 
 PREFIX = Template("name_prefix_match")
 UUID = "6ba7b810-9dad-11d1-80b4-00c04fd430c8"

@@ -10,7 +10,7 @@ from mesh.model.query import GetConfigEntry, ListConfigEntries, ListScopedEntrie
 from mesh.model.scopes import GATEWAYS
 from mesh.state.queries import run
 from tests.mesh.state.state_log import Log
-from tests.support.secrets import CHAIN, KEY_PEM, entries_of, reveals, secret
+from tests.support.credentials.secrets import CHAIN, KEY_PEM, entries_of, reveals, secret
 
 (SECRET,) = entries_of(secret())
 INLINE = ConfigEntry("inline-certificate", "shop", {"Certificate": CHAIN + KEY_PEM, "PrivateKey": KEY_PEM})

@@ -35,7 +35,7 @@ from mesh.state import overrides, snapshot
 from mesh.state import replica_batches as batches
 from mesh.traffic.graph import by_name
 from tests.mesh.state.state_log import Log
-from tests.support.acl_states import rights
+from tests.support.state.acl_states import rights
 
 EMPTY = Batch(Primary("dc1", "first"), requires_tokens=False, intention_default="allow")
 

@@ -16,9 +16,9 @@ from mesh.state.queries import run
 from mesh.state.store import Store
 from mesh.traffic.external_hosts import is_external
 from tests.mesh.state.state_log import Log
-from tests.support.acl_states import read, rights, store_with
-from tests.support.security_resources import DENY_ALL, selector, stored
-from tests.support.shaped_documents import any_document
+from tests.support.resources.security_resources import DENY_ALL, selector, stored
+from tests.support.resources.shaped_documents import any_document
+from tests.support.state.acl_states import read, rights, store_with
 
 WEB = ListScopedEntries(service_scope("web"))
 ROUTING_KINDS = ("VirtualService", "DestinationRule", "HTTPRoute", "GRPCRoute", "Canary")

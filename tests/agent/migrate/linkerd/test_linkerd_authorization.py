@@ -14,7 +14,7 @@ from mesh.http.head import RequestHead
 from mesh.names import ServiceRef
 from mesh.resources.document import document_of
 from mesh.resources.istio.authorization import at_port, policy_of, with_policies
-from tests.support.linkerd import allow, converted, deployment, losses, resource, route, server
+from tests.support.migrate.linkerd import allow, converted, deployment, losses, resource, route, server
 
 OPEN = {"default_policy": "all-unauthenticated"}
 DEFAULT_POLICY = "config.linkerd.io/default-inbound-policy"

@@ -10,7 +10,7 @@ from mesh.migrate.conversion import Field, Place
 from mesh.migrate.linkerd.convert import convert
 from mesh.migrate.linkerd.settings import Settings
 from mesh.resources.schema import path_of
-from tests.support.linkerd import POLICY, converted, losses, resource, route, server, service, stream
+from tests.support.migrate.linkerd import POLICY, converted, losses, resource, route, server, service, stream
 
 SELECTOR = "{matchLabels: {app: api}, matchExpressions: [{key: tier, operator: In, values: [a]}]}"
 NETWORKS = "[{cidr: 10.0.0.0/8, except: [10.1.0.0/16]}]"

@@ -5,7 +5,7 @@ import yaml
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.linkerd import converted, deployment, losses, resource, route, server, service, stream
+from tests.support.migrate.linkerd import converted, deployment, losses, resource, route, server, service, stream
 
 ACCRUAL = "balancer.linkerd.io/failure-accrual"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.mirrors import running_world
+from tests.support.migrate.mirrors import running_world
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.runner import Mirror
 from agent.migrate.mirror.status import Barrier, wait_for_status
 from mesh.errors import Refused
-from tests.support.mirrors import mesh_client
-from tests.support.processes import wait_until
+from tests.support.agents.processes import wait_until
+from tests.support.migrate.mirrors import mesh_client
 
 
 def test_a_second_consul_cluster_is_rejected(world):

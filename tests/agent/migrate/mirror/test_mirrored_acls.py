@@ -4,8 +4,8 @@ import pytest
 
 from agent.migrate.mirror.lock import LockLost
 from agent.migrate.mirror.objects import ATTEMPTS
-from tests.support.consul_snapshots import uuid_of
-from tests.support.issuers import pem
+from tests.support.credentials.issuers import pem
+from tests.support.migrate.consul_snapshots import uuid_of
 
 POLICY, ROLE, RULE, OTHER_RULE, TOKEN, OTHER_TOKEN, SECRET, OTHER_SECRET = map(uuid_of, range(1, 9))
 INVALID = 'key_prefix "secret/" { policy = "deny" } kye "" { policy = "deny" }'

@@ -15,7 +15,7 @@ from mesh.migrate.consul.objects import ENTERPRISE, acl_item, dependencies, with
 from mesh.migrate.consul.report import EXAMPLES_MAX, GROUPS_MAX, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
 from mesh.model.acl import GLOBAL_MANAGEMENT
-from tests.support.consul_snapshots import (
+from tests.support.migrate.consul_snapshots import (
     entry_record,
     go_time,
     key_record,

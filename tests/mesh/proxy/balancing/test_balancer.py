@@ -13,7 +13,7 @@ from mesh.proxy.balancing import make_balancer, select
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, SidecarConfig, TargetConfig, WorkerConfig
 from mesh.proxyconfig.validation import check
 from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, SlowStart
-from tests.support.endpoints import backend, backends
+from tests.support.sidecars.endpoints import backend, backends
 
 KINDS = get_args(BalancerKind)
 HASHING = ("ring_hash", "maglev")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mesh.errors import ConfigError
 from mesh.proxy.balancing import PeakEwma, check_policy, make_balancer
 from mesh.traffic.policy import LoadBalancing, SlowStart
-from tests.support.endpoints import backend, backends
+from tests.support.sidecars.endpoints import backend, backends
 
 
 def _balancer(endpoints, seed=1, **policy):

@@ -7,7 +7,7 @@ import pytest
 
 from mesh.proxy.balancing import PeakEwma, make_balancer
 from mesh.traffic.policy import LoadBalancing
-from tests.support.endpoints import backends
+from tests.support.sidecars.endpoints import backends
 
 SERVERS = 20
 REQUESTS = 20_000

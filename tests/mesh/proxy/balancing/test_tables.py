@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mesh.proxy.balancing import make_balancer
 from mesh.proxy.hashing import xxh64
 from mesh.traffic.policy import LoadBalancing
-from tests.support.endpoints import backend, backends
+from tests.support.sidecars.endpoints import backend, backends
 
 KINDS = ("ring_hash", "maglev")
 KEYS = [xxh64(b"key%d" % number) for number in range(10_000)]

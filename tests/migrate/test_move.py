@@ -1,0 +1,333 @@
+"""A real Consul cluster with ACLs and a service mesh moves to Mesh. The tests follow the guide, in its order."""
+
+import json
+import re
+import subprocess
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from agent.cli.migrate.group import migrate
+from tests.migrate.consul import (
+    ROOT,
+    consul_server,
+    environment_for,
+    mesh_command,
+    mesh_server,
+    needs_consul,
+    running,
+)
+from tests.migrate.moving_hosts import CONSUL_GOSSIP_KEY, PORTS, UPSTREAM_PORT, Host, Load, fetch
+from tests.support.agents.processes import wait_until
+
+pytestmark = needs_consul
+
+METRICS_PORT = 9102
+MANAGEMENT = [{"Name": "global-management"}]
+DISCOVERY = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+
+
+class Move:
+    """Both clusters, the two hosts and the mirror."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder, self._stack = folder, stack
+        self.consul = consul_server(folder, {"encrypt": CONSUL_GOSSIP_KEY})
+        stack.enter_context(running(self.consul))
+        wait_until(lambda: (self.consul.read("/v1/connect/ca/roots") or {}).get("Roots"))
+        rules = {name: f'{DISCOVERY} service_prefix "{name}" {{ policy = "write" }}' for name in PORTS}
+        rules["web"] += ' key_prefix "web/" { policy = "write" }'
+        rules["agent"] = f'{DISCOVERY} node_prefix "host" {{ policy = "write" }}'
+        self.tokens = {name: self.new_token(name, text)["SecretID"] for name, text in rules.items()}
+        self.mirror_token = self.consul.write("/v1/acl/token", {"Policies": MANAGEMENT})
+        intention = {"SourceName": "web", "DestinationName": "api", "Action": "allow"}
+        self.intention = self.consul.write("/v1/connect/intentions", intention, "POST")["ID"]
+        self.consul.write("/v1/kv/web/color", "blue")
+        self.consul.write("/v1/kv/early", "")
+        self.early_token = self.new_token("early", "")
+        self.hosts = [Host(name, folder, self.tokens) for name in ("host1", "host2")]
+        for host in self.hosts:
+            stack.callback(host.close)
+            host.start_agent("consul", self.consul)
+        snapshot = self.consul.save_snapshot(folder / "consul.snap")
+        self.ca_file = folder / "ca.json"
+        result = CliRunner().invoke(migrate, ["ca", f"-snapshot={snapshot}", f"-out={self.ca_file}"])
+        assert result.exit_code == 0, result.output
+        self.mesh = mesh_server(folder, f"-config-file={self.ca_file}")
+        stack.enter_context(running(self.mesh))
+        for host in self.hosts:
+            host.agent.wait_ready()
+            host.start_services()
+        wait_until(lambda: (self.mesh.read("/v1/connect/ca/roots") or {}).get("Roots"))
+        self.run("consul", f"-snapshot={snapshot}", with_consul=False)
+        assert self.is_valid_in_mesh(self.early_token)
+        for path in ("kv/early", f"acl/token/{self.early_token['AccessorID']}"):
+            self.consul.write(f"/v1/{path}", None, "DELETE")
+        self.mirror = self.start_mirror("first", f"-metrics-addr={self.mesh.address}:{METRICS_PORT}")
+
+    def new_token(self, name: str, rules: str):
+        self.consul.write("/v1/acl/policy", {"Name": name, "Rules": rules})
+        return self.consul.write("/v1/acl/token", {"Policies": [{"Name": name}]})
+
+    def run(self, *arguments: str, status: int = 0, with_consul: bool = True) -> str:
+        """Run a subcommand of `mesh migrate`, and return its output."""
+        flags = [f"-http-addr={self.mesh.url}", f"-token={self.mesh.token}"]
+        if with_consul:
+            flags += [f"-consul-http-addr={self.consul.url}", f"-consul-token={self.consul.token}"]
+        result = CliRunner().invoke(migrate, [arguments[0], *flags, *arguments[1:]], catch_exceptions=False)
+        assert result.exit_code == status, result.output + self.logs()
+        return result.output
+
+    def start_mirror(self, name: str, *flags: str) -> subprocess.Popen[bytes]:
+        flags += (f"-consul-http-addr={self.consul.url}", f"-consul-token={self.mirror_token['SecretID']}")
+        command = mesh_command("migrate", "mirror", "-exclude-prefix=vault/", *flags)
+        with (self.folder / f"mirror-{name}.log").open("ab") as log:
+            process = subprocess.Popen(command, cwd=ROOT, env=environment_for(self.mesh), stdout=log, stderr=log)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
+        return process
+
+    def stop_mirror(self) -> None:
+        self.mirror.terminate()
+        assert self.mirror.wait(60) == 0, self.logs()
+
+    def logs(self) -> str:
+        return "".join(path.read_text() for path in sorted(self.folder.glob("mirror-*.log")))
+
+    def wait(self, condition) -> None:
+        wait_until(condition, why=self.logs)
+
+    def has_key(self, key: str) -> bool:
+        status, body = self.mesh.request("GET", f"/v1/kv/{key}")
+        assert status in (200, 404), body
+        return status == 200
+
+    def is_valid_in_mesh(self, token) -> bool:
+        return self.mesh.request("GET", "/v1/acl/token/self", token=token["SecretID"])[0] == 200
+
+    def metrics(self) -> str:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"http://{self.mesh.address}:{METRICS_PORT}/metrics") as response:
+            return response.read().decode()
+
+    def move(self, host: Host, load: Load) -> None:
+        """Move a host to the other cluster."""
+        host.set_maintenance(True)
+        self.run("status", f"-node={host.name}", "-wait=3m")
+        load.wait_until_drained(host)
+        host.leave(self.consul if host.side == "consul" else self.mesh)
+        side, server = ("mesh", self.mesh) if host.side == "consul" else ("consul", self.consul)
+        host.start_agent(side, server)
+        wait_until(lambda: host.agent.get("/v1/agent/self") and host.agent.leader(), why=host.agent.log.read_text)
+        host.set_maintenance(True)
+        self.wait(lambda: {"serfHealth", "_node_maintenance"} <= checks_of(server, host.name))
+        host.start_services()
+        wait_until(host.reaches_api, why=host.agent.log.read_text)
+        host.set_maintenance(False)
+        load.wait_for_all_paths(self.hosts)
+
+
+def checks_of(agent, node: str) -> set[str]:
+    return {check["CheckID"] for check in agent.read(f"/v1/health/node/{node}")}
+
+
+def nodes_of(agent) -> list[str]:
+    return sorted(node["Node"] for node in agent.read("/v1/catalog/nodes"))
+
+
+@pytest.fixture(scope="module")
+def move(tmp_path_factory):
+    with ExitStack() as stack:
+        yield Move(tmp_path_factory.mktemp("move"), stack)
+
+
+def test_mesh_starts_with_the_trust_domain_and_root_of_consul(move):
+    theirs, ours = (agent.read("/v1/connect/ca/roots") for agent in (move.consul, move.mesh))
+    assert (ours["TrustDomain"], ours["ActiveRootID"]) == (theirs["TrustDomain"], theirs["ActiveRootID"])
+    assert move.ca_file.stat().st_mode & 0o777 == 0o600
+
+
+def test_objects_deleted_between_the_snapshot_and_the_first_mirror_are_deleted_in_mesh(move):
+    move.wait(lambda: not move.is_valid_in_mesh(move.early_token) and not move.has_key("early"))
+    move.wait(lambda: move.mesh.request("GET", "/v1/kv/mesh-migrate/imported/?keys")[0] == 404)
+
+
+def test_status_shows_what_runs_on_consul(move):
+    move.wait(lambda: len(move.mesh.read("/v1/health/connect/api?passing")) == 2)
+    output = move.run("status", "-wait=3m")
+    assert re.search(r"^api +2 of 2 +-$", output, re.MULTILINE)
+    assert "Still on Consul: 2 hosts. On Mesh: 0.\n  host1: api, web\n  host2: api, web\n" in output
+    assert nodes_of(move.mesh) == ["host1-in-consul", "host2-in-consul", "mesh-server"]
+    assert nodes_of(move.consul) == ["consul-server", "host1", "host2"]
+    assert re.search(r'^mesh_mirror_lag_seconds{stream="catalog-to-mesh"} \d', move.metrics(), re.MULTILINE)
+
+
+def test_swapped_addresses_and_weak_tokens_are_rejected(move):
+    assert "is not Consul" in move.run("mirror", f"-consul-http-addr={move.mesh.url}", status=1)
+    assert "token" in move.run("mirror", f"-consul-token={move.tokens['web']}", status=1)
+
+
+def test_changes_in_consul_reach_mesh_and_leave_its_own_objects_alone(move):
+    session = move.mesh.write("/v1/session/create", {})["ID"]
+    move.mesh.write(f"/v1/kv/app/leader?acquire={session}", "mesh")
+    move.mesh.write("/v1/kv/app/own", "mesh")
+    for key in ("app/leader", "vault/core", "app/new"):
+        move.consul.write(f"/v1/kv/{key}", "consul")
+    token = move.new_token("late", 'key_prefix "app/" { policy = "read" }')
+    move.consul.write("/v1/config", {"Kind": "service-defaults", "Name": "late", "Protocol": "http"})
+    node, check = {"Node": "db", "Address": "127.0.0.9"}, {"Name": "ping", "Status": "passing"}
+    move.consul.write("/v1/catalog/register", {**node, "Service": {"Service": "db"}, "Check": check})
+
+    def arrived():
+        entry, rows = move.mesh.read("/v1/config/service-defaults/late"), move.mesh.read("/v1/catalog/service/db")
+        return [move.has_key("app/new"), move.is_valid_in_mesh(token), bool(entry), bool(rows)]
+
+    move.wait(lambda: all(arrived()))
+    assert move.mesh.request("GET", "/v1/kv/app/new?raw", token=token["SecretID"]) == (200, b'"consul"')
+    assert move.mesh.read("/v1/kv/app/leader?raw") == "mesh"
+    assert not move.has_key("vault/core")
+
+    move.consul.write("/v1/catalog/register", {**node, "Check": {**check, "Status": "critical"}})
+    move.wait(lambda: move.mesh.read("/v1/health/service/db?passing") == [])
+
+    for path in ("kv/app/?recurse", f"acl/token/{token['AccessorID']}", "config/service-defaults/late"):
+        move.consul.write(f"/v1/{path}", None, "DELETE")
+    move.consul.write("/v1/catalog/deregister", {"Node": "db", "ServiceID": "db"})
+    move.wait(lambda: not any(arrived()))
+    move.consul.write("/v1/catalog/deregister", {"Node": "db"})
+    move.wait(lambda: "db" not in nodes_of(move.mesh))
+    assert move.mesh.read("/v1/kv/app/?keys") == ["app/leader", "app/own"]
+    move.mesh.write(f"/v1/session/destroy/{session}", None)
+
+
+def test_nothing_is_deleted_when_consul_silently_filters_every_read(move):
+    path = f"/v1/acl/token/{move.mirror_token['AccessorID']}"
+    move.consul.write(path, {"Policies": []})
+    move.consul.write("/v1/kv/wake", "x")
+    move.hosts[0].set_maintenance(True)
+
+    def failing():
+        streams = move.mesh.read("/v1/kv/mesh-migrate/lock?raw")["Streams"]
+        return {name for name, stream in streams.items() if stream["Errors"]}
+
+    move.wait(lambda: {"kv", "catalog-to-mesh", "acl"} <= failing())
+    move.wait(lambda: "catalog-to-mesh: " in move.run("status", status=2))  # a late report hides the errors
+    assert move.has_key("web/color")
+    assert len(move.mesh.read("/v1/catalog/connect/api")) == 2
+    move.hosts[0].set_maintenance(False)
+    move.consul.write(path, {"Policies": MANAGEMENT})
+    move.wait(lambda: move.has_key("wake"))
+
+
+def test_a_standby_takes_over_and_deletes_what_consul_deleted_meanwhile(move):
+    token = move.new_token("revoked", "")
+    move.wait(lambda: move.is_valid_in_mesh(token))
+    standby = move.start_mirror("standby")
+    move.wait(lambda: "another process has the lock" in move.logs())
+    assert "a mirror has the lock" in move.run("rollback", status=1)
+    move.stop_mirror()
+    move.mirror = standby
+    move.consul.write(f"/v1/acl/token/{token['AccessorID']}", None, "DELETE")
+    move.wait(lambda: not move.is_valid_in_mesh(token))
+
+
+def test_hosts_move_and_move_back_without_a_failed_call(move):
+    first, second = move.hosts
+    for agent in (move.consul, move.mesh):
+        move.wait(lambda agent=agent: len(agent.read("/v1/health/connect/api?passing")) == 2)
+    move.wait(lambda: first.reaches_api() and second.reaches_api())
+    with Load((move.consul, move.mesh), move.tokens["web"]) as load:
+        load.wait_for_all_paths(move.hosts)
+        move.move(first, load)
+        assert "Mesh is still in use: host1 (api, web)" in move.run("rollback", status=1)
+        assert "Consul is still in use: host2 (api, web)" in move.run("finish", status=1)
+        move.move(first, load)
+        assert first.side == "consul"
+        move.move(first, load)
+        move.move(second, load)
+    assert load.failures == []
+    print(f"{sum(map(len, load.responses))} calls")
+
+
+def test_each_mirror_asks_once_for_a_kind_that_consul_lacks(move):
+    def rejections() -> int:
+        return move.consul.log.read_text().count("invalid config entry kind")
+
+    def mirror(name: str) -> None:
+        move.consul.write("/v1/config", {"Kind": "service-defaults", "Name": name})
+        move.wait(lambda: move.mesh.read(f"/v1/config/service-defaults/{name}"))
+
+    mirror("first")
+    before = rejections()
+    mirror("second")
+    assert rejections() == before > 0
+
+
+def test_no_copy_is_copied_back(move):
+    move.wait(lambda: nodes_of(move.consul) == ["consul-server", "host1-in-mesh", "host2-in-mesh"])
+    move.wait(lambda: nodes_of(move.mesh) == ["host1", "host2", "mesh-server"])
+    status = json.loads(move.run("status", "-wait=3m", "-format=json"))
+    assert (status["ConsulHosts"], len(status["MeshHosts"])) == ([], 2)
+    assert status["OnlyInMesh"]["key"] == ["app/leader", "app/own", "ready/mesh-server"]
+
+
+def test_an_intention_in_consul_still_decides_calls_in_mesh(move):
+    host = move.hosts[0]
+    for action in ("deny", "allow"):
+        intention = {"SourceName": "web", "DestinationName": "api", "Action": action}
+        move.consul.write(f"/v1/connect/intentions/{move.intention}", intention)
+        move.wait(lambda action=action: all(host.reaches_api() == (action == "allow") for _ in range(20)))
+
+
+def test_nothing_is_deleted_after_a_restore_of_consul_until_that_is_accepted(move):
+    snapshot = move.consul.save_snapshot(move.folder / "earlier.snap").read_bytes()
+    move.consul.write("/v1/kv/lost", "x")
+    move.wait(lambda: move.has_key("lost"))
+    assert not move.has_key("mesh-migrate/paused")
+    assert move.consul.request("PUT", "/v1/snapshot", snapshot)[0] == 200
+    move.wait(lambda: "new or restored cluster" in str(move.mesh.read("/v1/kv/mesh-migrate/lock?raw")))
+    move.consul.write("/v1/kv/wake", "y")
+
+    def stored_index() -> int:
+        return max(move.mesh.read("/v1/kv/mesh-migrate/indexes/kv?raw").values())
+
+    move.wait(lambda: stored_index() >= move.consul.read("/v1/kv/wake")[0]["ModifyIndex"])
+    assert move.has_key("lost")
+
+    def is_accepted() -> bool:
+        move.mesh.write("/v1/kv/mesh-migrate/paused", None, "DELETE")
+        return not move.has_key("lost")
+
+    move.wait(is_accepted)
+
+
+def test_finish_rotates_the_root_and_old_tokens_work_without_consul(move):
+    shared = move.mesh.read("/v1/connect/ca/roots")["ActiveRootID"]
+    move.stop_mirror()
+    assert "no mirror is running" in move.run("status", status=2)
+    assert "Removed 2 mirrored nodes.\nOnly in Mesh:" in move.run("rollback", "-force")
+    assert nodes_of(move.consul) == ["consul-server"]
+    with Load((move.mesh,), move.tokens["web"]) as load:
+        assert "Mesh has the new root" in move.run("finish")
+        assert "was not rotated" in move.run("finish")
+        move.consul.kill()
+        load.wait_for_all_paths(move.hosts)
+    assert load.failures == []
+    assert move.mesh.read("/v1/connect/ca/roots")["ActiveRootID"] != shared
+    assert move.mesh.request("GET", "/v1/kv/mesh-migrate/?keys")[0] == 404
+    agent, token = move.hosts[0].mesh, move.tokens["web"]
+    assert agent.request("GET", "/v1/kv/web/color?raw", token=token) == (200, b'"blue"')
+    assert agent.request("PUT", "/v1/kv/web/color", b"green", token=token)[0] == 200
+    assert agent.request("PUT", "/v1/kv/other", b"x", token=token)[0] == 403
+    assert fetch(agent.address, UPSTREAM_PORT).endswith(":mesh")
+    assert "Traceback" not in move.logs()
+
+
+def test_finish_without_consul_does_not_vouch_for_a_supplied_key(move):
+    given = json.loads(move.ca_file.read_text())["connect"]["ca_config"]
+    config = {"PrivateKey": given["private_key"], "RootCert": given["root_cert"]}
+    move.mesh.write("/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
+    assert "its key was supplied to Mesh" in move.run("finish", "-force", status=1, with_consul=False)

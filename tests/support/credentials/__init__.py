@@ -1,0 +1,1 @@
+"""Certificates, Secrets, JWTs and an ACME server."""

@@ -1,0 +1,1 @@
+"""A real Envoy without an agent, and an xDS client."""

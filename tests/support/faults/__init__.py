@@ -1,0 +1,1 @@
+"""Hostile gossip packets, and linearizability checks for runs with injected faults."""

@@ -1,0 +1,1 @@
+"""Gateway manifests, listeners and agents."""

@@ -1,0 +1,1 @@
+"""Resources of the host that runs the tests: ports, network namespaces, threads and installed programs."""

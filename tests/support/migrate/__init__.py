@@ -1,0 +1,1 @@
+"""Inputs from Consul, App Mesh and Linkerd."""

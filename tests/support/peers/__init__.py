@@ -1,0 +1,1 @@
+"""Clients and servers on real sockets."""

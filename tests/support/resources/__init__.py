@@ -1,0 +1,1 @@
+"""Manifests, and tables that check the effect of each field."""

@@ -1,0 +1,1 @@
+"""Sidecars in the test's own process, and generated inputs for them."""

@@ -1,0 +1,1 @@
+"""The replicated state in memory, and the HTTP API over it."""
