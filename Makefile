@@ -53,7 +53,7 @@ wheel:  ## Build a wheel in dist with the data plane compiled, for hosts like th
 	MESH_COMPILE=1 $(BIN)/python -m pip --quiet --disable-pip-version-check wheel --no-deps --wheel-dir dist .
 
 image:  ## Build a container image in dist, without a container engine (needs root and mmdebstrap)
-	@$(PYTHON) -m image.build dist/mesh-image.tar
+	@$(PYTHON) packaging/build_image.py dist/mesh-image.tar
 
 screenshots:  ## Update the manual's pictures of the web UI
 	@.ci/install dev browser

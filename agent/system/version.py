@@ -21,7 +21,7 @@ class BuildInfo:
 
     @property
     def compiled(self) -> bool:
-        """True if the data plane is compiled to machine code (see hatch_build.py)."""
+        """True if the data plane is compiled to machine code (see packaging/hatch_build.py)."""
         found = find_spec("mesh.http.h1")
         return found is not None and str(found.origin).endswith(".so")
 

@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.fixture
 def obstacle(monkeypatch):
     monkeypatch.delenv("MESH_COMPILE", raising=False)
-    return runpy.run_path(str(ROOT / "hatch_build.py"))["_obstacle"]
+    return runpy.run_path(str(ROOT / "packaging/hatch_build.py"))["_obstacle"]
 
 
 @pytest.fixture

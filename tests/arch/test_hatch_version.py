@@ -19,15 +19,15 @@ def git(folder, *arguments, at="2027-01-02T03:04:05+01:00"):
 
 
 def version(folder):
-    return runpy.run_path(str(folder / "hatch_version.py"))["version"]()
+    return runpy.run_path(str(folder / "packaging/hatch_version.py"))["version"]()
 
 
 @pytest.fixture
 def sources(tmp_path):
     """A repository with one commit."""
     folder = tmp_path / "sources"
-    (folder / "agent/system").mkdir(parents=True)
-    for name in ("hatch_version.py", ".gitattributes", "agent/system/built.py"):
+    for name in ("packaging/hatch_version.py", ".gitattributes", "agent/system/built.py"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, folder / name)
     (folder / "agent/system/built.py").write_text('VERSION = "3.2.0.dev0"')
     git(folder, "init")

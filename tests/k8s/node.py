@@ -7,6 +7,7 @@ Needs root, Kubernetes' own programs in $K8S_BIN (conda-forge: `make k8s` instal
 
 import json
 import os
+import runpy
 import shutil
 import signal
 import ssl
@@ -16,6 +17,7 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
 PACKAGES = "containerd runc containernetworking-plugins iptables nftables conntrack busybox-static iproute2 openssl"
 PROGRAMS = "etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy coredns kubectl"
@@ -362,9 +364,7 @@ clusterDNS: [{NODE}]
 
 def pause_image(work: Path) -> Path:
     """What holds a pod's namespaces: Debian's static busybox, asleep."""
-    sys.path.insert(0, str(Path(__file__).parents[2]))
-    from image import archive
-
+    archive = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "packaging/image_archive.py")))
     layer = archive.pack([(Path(str(program("busybox"))), "busybox")], latest=0)
     config = {"Entrypoint": ["/busybox", "sleep", "999999999"]}
     archive.write(work / "pause.tar", "localhost/pause:1", config, [layer])

@@ -5,15 +5,16 @@ FOLDER keeps the programs and the CRDs between runs. The images are FOLDER/image
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
 import tarfile
 from pathlib import Path
-
-from image import archive
+from types import SimpleNamespace
 
 HERE = Path(__file__).parent
+archive = SimpleNamespace(**runpy.run_path(str(HERE.parents[2] / "packaging/image_archive.py")))
 REGISTRY = "registry.k8s.io/gateway-api/conformance"
 ECHO_BASIC = "sigs.k8s.io/gateway-api-conformance-images/echo-basic"
 TOOLCHAIN = "go1.27.3"  # the suite's go.mod needs 1.27, which an older Go fetches as a module

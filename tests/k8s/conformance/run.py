@@ -5,14 +5,16 @@ folder REPORTS gets the suite's output, and its report if no TEST is given.
 """
 
 import re
+import runpy
 import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
 
-from hatch_version import version
 from tests.k8s.load_balancer import RESERVED, load_balancer
 from tests.k8s.support import install_chart, kubectl
+
+version = runpy.run_path(str(Path(__file__).parents[3] / "packaging/hatch_version.py"))["version"]
 
 MESH_FEATURES = (
     "Mesh",

@@ -19,8 +19,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import image_archive
 from hatch_version import version
-from image import archive
 
 ROOT = Path(__file__).parents[1]
 NAME = "localhost/mesh:dev"
@@ -70,7 +70,7 @@ class Stage:
         """The folder as a layer, the same for all builds of a day."""
         stored, made = self.folder.with_suffix(".tar.gz"), self.folder.stat().st_mtime
         if not stored.exists() or stored.stat().st_mtime != made:
-            stored.write_bytes(archive.pack([(self.folder, "")], int(made // KEPT_S * KEPT_S)))
+            stored.write_bytes(image_archive.pack([(self.folder, "")], int(made // KEPT_S * KEPT_S)))
             os.utime(stored, (made, made))
         return stored.read_bytes()
 
@@ -153,7 +153,7 @@ def build(text: str, work: Path, out: Path) -> None:
                 if sources[0].startswith("--from="):
                     origin = stages[sources.pop(0).removeprefix("--from=")].folder
                 for source in sources:
-                    place = f"{target}{source}" if target.endswith("/") else target
+                    place = f"{target}{Path(source).name}" if target.endswith("/") else target
                     stage.copied.append((origin / source.lstrip("/"), place))
             case "ENV":
                 config.setdefault("Env", []).append(rest)
@@ -169,7 +169,7 @@ def build(text: str, work: Path, out: Path) -> None:
             case _:
                 sys.exit(f"make image: Containerfile: {instruction} is not known here")
     created = int(os.environ["SOURCE_DATE_EPOCH"])
-    archive.write(out, NAME, config, [stage.packages(), archive.pack(stage.copied, created)], created)
+    image_archive.write(out, NAME, config, [stage.packages(), image_archive.pack(stage.copied, created)], created)
 
 
 def main() -> None:
@@ -185,7 +185,7 @@ def main() -> None:
             if time.time() - old.stat().st_mtime > KEPT_S:
                 shutil.rmtree(old) if old.is_dir() else old.unlink()
         with tempfile.TemporaryDirectory(prefix="build-", dir=KEPT) as work:
-            build((ROOT / "Containerfile").read_text(), Path(work), out)
+            build((ROOT / "packaging/Containerfile").read_text(), Path(work), out)
     print(f"{out}: {NAME}, {out.stat().st_size / 1e6:.1f} MB")
 
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-ROOT = Path(__file__).parent
+ROOT = Path(__file__).parents[1]
 SWITCH = "MESH_COMPILE"
 BUILT = "agent/system/built.py"
 # Compiled modules call each other and Python's C API directly, without a jump through the procedure linkage table.

@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).parent
+ROOT = Path(__file__).parents[1]
 # When, which commit, its tags: `git archive` fills this in, as GitHub does for its tarballs (.gitattributes).
 ARCHIVED = "$Format:%ct %H %D$"
 
