@@ -57,7 +57,7 @@ def test_a_second_datacenter_with_the_same_name_is_reported_and_gains_no_access(
 
 @needs_history
 def test_a_datacenter_of_an_earlier_release_is_reported_and_takes_part_after_its_upgrade(wan, tmp_path, east, at_home):
-    old = Site(wan, tmp_path, "old", checkout=checkout("d954ec0b", tmp_path))
+    old = Site(wan, tmp_path, "old", checkout=checkout("d954ec0b"))
     old.wait_ready()
     old.server.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
     old.server.intend("web", "api", "allow")

@@ -75,7 +75,7 @@ def speaking(agent: AgentProcess) -> dict[str, str]:
 @pytest.mark.parametrize("release", sorted(path.name for path in RELEASED.iterdir() if path.is_dir()))
 def test_a_running_cluster_is_closed_and_no_request_fails(release: str, tmp_path: Path):
     settings = {"leave_on_terminate": False, "autopilot": {"server_stabilization_time": "1s"}}
-    old = checkout(release, tmp_path)
+    old = checkout(release)
     has_certificates = knows(FORMAT_LEVELS[release], "AgentTlsSet")
     with meshed(tmp_path, servers=3, clients=CLIENTS, settings=settings, checkout=old) as world:
         cluster, (web, *rest, other) = world.cluster, world.cluster.clients

@@ -77,7 +77,7 @@ def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path, pro
 
 @needs_history
 def test_a_client_inherits_the_deny_as_soon_as_the_servers_are_upgraded(tmp_path):
-    released = checkout("d954ec0b", tmp_path)  # the last release that stores no policy
+    released = checkout("d954ec0b")  # the last release that stores no policy
     server = AgentProcess("s1", tmp_path, "-server", "-bootstrap-expect=1", DENY, checkout=released)
     client = AgentProcess("c1", tmp_path, f"-retry-join={server.gossip_address}", "-retry-interval=1s")
     with closing(Cluster([server], [client])) as cluster:

@@ -54,7 +54,7 @@ def ask_at_length(address, port):
 @pytest.mark.parametrize("release", RELEASES)
 def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(release, tmp_path):
     settings = {"leave_on_terminate": False}
-    with meshed(tmp_path, servers=1, settings=settings, checkout=checkout(release, tmp_path)) as world:
+    with meshed(tmp_path, servers=1, settings=settings, checkout=checkout(release)) as world:
         allowed = {"protocol": "http", "max_request_headers_kb": 2 * LARGE // 1024}
         world.web.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": allowed})
         stream = carried_stream(world.web.address)
@@ -80,7 +80,7 @@ def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(re
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_worker_of_a_released_version_serves_what_it_knows_of_a_configuration(release, tmp_path):
-    pair = Pair(tmp_path, checkout=checkout(release, tmp_path))
+    pair = Pair(tmp_path, checkout=checkout(release))
     try:
         hops = pair.hops(target={"http2": "upgrade"})
         hops.serve()

@@ -23,7 +23,7 @@ def test_owners_and_service_ports_are_rejected_until_the_last_server_is_upgraded
     flags = ("-server", "-bootstrap-expect=2")
     new = AgentProcess("new", tmp_path, *flags)
     old = AgentProcess("old", tmp_path, *flags, f"-retry-join={new.gossip_address}")
-    old.run_from(checkout("d954ec0b", tmp_path))
+    old.run_from(checkout("d954ec0b"))
 
     def write(path: str) -> str:
         status, body = new.request("PUT", path, json.dumps(WRITES[path]).encode())

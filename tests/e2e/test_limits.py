@@ -184,7 +184,7 @@ def test_a_binding_rule_cannot_have_a_costly_selector(agent):
 def test_limits_hold_for_requests_through_a_released_client(tmp_path):
     server = AgentProcess("server", tmp_path, "-server", "-bootstrap-expect=1")
     joins = f"-retry-join={server.gossip_address}", "-retry-interval=1s"
-    client = AgentProcess("client", tmp_path, *joins, checkout=checkout("d954ec0b", tmp_path))
+    client = AgentProcess("client", tmp_path, *joins, checkout=checkout("d954ec0b"))
     trees = [{"KV": {"Verb": "get-tree", "Key": "ready/"}}] * 127
     try:
         server.start()

@@ -180,7 +180,7 @@ def test_reports_show_only_what_the_token_may_read(tmp_path):
 @pytest.mark.parametrize(("release", "effect"), [("0fa52ef", "ignores it"), ("d954ec0b", "may not enforce it")])
 def test_an_older_agent_that_runs_a_selected_service_is_named(mesh, tmp_path, release, effect):
     flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
-    older = AgentProcess(f"n{release}", tmp_path, *flags, checkout=checkout(release, tmp_path))
+    older = AgentProcess(f"n{release}", tmp_path, *flags, checkout=checkout(release))
     text = manifest("AuthorizationPolicy", selector(app=f"s{release}"))
     older.start()
     try:

@@ -26,7 +26,7 @@ def responder(agent: AgentProcess, port: int) -> str:
 def test_older_sidecars_use_only_the_default_port_and_serve_the_others_once_upgraded(tmp_path: Path) -> None:
     new = AgentProcess("new", tmp_path, "-dev")
     old = AgentProcess("old", tmp_path, f"-retry-join={new.gossip_address}")
-    old.run_from(checkout(RELEASE, tmp_path))
+    old.run_from(checkout(RELEASE))
     with contextlib.ExitStack() as stack:
         for agent in (new, old):
             agent.start()

@@ -64,7 +64,7 @@ def votes(agent: AgentProcess, cluster: Cluster) -> bool:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
-    released, current = checkout(release, tmp_path), ROOT
+    released, current = checkout(release), ROOT
     settings = {**OFTEN_COMPACTED, "retry_interval": "1s", "autopilot": {"server_stabilization_time": "1s"}}
     servers = [AgentProcess(f"s{n}", tmp_path, "-server", "-bootstrap-expect=3", settings=settings) for n in (1, 2, 3)]
     cluster = Cluster(servers, [AgentProcess("c1", tmp_path, settings=settings)])

@@ -44,7 +44,7 @@ def served(agent: AgentProcess) -> set[str]:
 
 
 def test_only_nomads_sidecars_leave_the_workers_and_a_rollback_returns_all(tmp_path: Path) -> None:
-    released = checkout("d954ec0b", tmp_path)
+    released = checkout("d954ec0b")
     server = AgentProcess("server", tmp_path, "-dev", checkout=released)
     flags = (
         f"-retry-join={server.gossip_address}",

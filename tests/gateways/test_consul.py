@@ -208,7 +208,7 @@ def test_a_gateway_stands_only_for_services_that_its_token_may_write(tmp_path):
 @pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b"])
 def test_a_sidecar_of_an_earlier_release_calls_through_a_terminating_gateway(mesh, tmp_path, release):
     flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
-    old = AgentProcess(f"old-{release}", tmp_path, *flags, checkout=checkout(release, tmp_path))
+    old = AgentProcess(f"old-{release}", tmp_path, *flags, checkout=checkout(release))
     with ExternalServer(name=release) as server:
         external(mesh, "legacy", server)
         mesh.apply(terminating({"Name": "legacy"}))

@@ -64,7 +64,7 @@ def new_resources(pem_pair):
 def test_an_earlier_sidecar_serves_a_gateway_and_is_not_affected_by_its_resources(tmp_path, release):
     with gateway_mesh(tmp_path) as mesh:
         flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
-        agent = AgentProcess("old", tmp_path, *flags, checkout=checkout(release, tmp_path))
+        agent = AgentProcess("old", tmp_path, *flags, checkout=checkout(release))
         old, certificate = GatewayMesh(agent), CA.issue("shop.test")
         agent.start()
         try:

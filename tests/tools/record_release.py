@@ -3,8 +3,8 @@
 directory of a secured server, and that version's results for log entries. Takes some minutes.
 """
 
-import atexit
 import compileall
+import fcntl
 import json
 import os
 import shutil
@@ -14,42 +14,53 @@ import tarfile
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 from io import BytesIO
 from pathlib import Path
 
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.tools.record_secured import fill_secured
 
-RELEASED = Path(__file__).parents[1] / "released"
+ROOT = Path(__file__).parents[2]
+RELEASED = ROOT / "tests/released"
+CACHE = ROOT / ".tools/released"
 FORMAT_LEVELS = {"0fa52ef": 0, "d954ec0b": 27}  # of each release's log and snapshots
 SECOND_KEY = "YW5vdGhlciBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyE="
 GOSSIP_KEY = "bWVzaCBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyEhISE="
 SETTINGS = {"raft_snapshot_threshold": 60, "raft_snapshot_interval": "1s", "encrypt": GOSSIP_KEY}
 
 
-def checkout(commit: str, folder: Path) -> Path:
-    """Copy the sources of that commit into a new folder, and return it. Needs git, and the history."""
-    return shutil.copytree(_compiled(commit), folder / commit, symlinks=True, dirs_exist_ok=True)
+def checkout(commit: str) -> Path:
+    """Return a folder with the sources of that commit and their bytecode. All tests share it, so none may change it.
+
+    The first call for a commit needs git and the history.
+    """
+    sources = CACHE / commit
+    compiled = CACHE / f"{commit}.{sys.implementation.cache_tag}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with (CACHE / f"{commit}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not sources.exists():
+            compiled.unlink(missing_ok=True)
+            _extract(commit, sources)
+        if not compiled.exists():
+            for package in ("mesh", "agent"):
+                compileall.compile_dir(sources / package, quiet=1)
+            compiled.touch()
+    return sources
 
 
-@cache
-def _compiled(commit: str) -> Path:
-    """Return the sources with their bytecode, which takes seconds to compile. Copies keep it valid."""
-    folder = Path(tempfile.mkdtemp(prefix="mesh-release-"))
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+def _extract(commit: str, target: Path) -> None:
+    """Create the folder atomically, so that an interrupted run leaves no incomplete sources."""
     archive = subprocess.run(
-        ["git", "-C", str(RELEASED.parents[1]), "archive", "--format=tar", f"--prefix={commit}/", commit],
+        ["git", "-C", str(ROOT), "archive", "--format=tar", "--prefix=sources/", commit],
         capture_output=True,
         check=False,
     )
     assert archive.returncode == 0, archive.stderr.decode()
-    with tarfile.open(fileobj=BytesIO(archive.stdout)) as sources:
-        sources.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
-        sources.extractall(folder)
-    for package in ("mesh", "agent"):  # as in the Makefile's `bytecode`
-        compileall.compile_dir(folder / commit / package, quiet=1)
-    return folder / commit
+    with tempfile.TemporaryDirectory(dir=target.parent) as folder, tarfile.open(fileobj=BytesIO(archive.stdout)) as tar:
+        tar.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
+        tar.extractall(folder)
+        Path(folder, "sources").rename(target)
 
 
 def judge(sources: Path, target: Path) -> None:
@@ -127,7 +138,7 @@ def main() -> None:
     target.mkdir()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        sources = checkout(commit, folder)
+        sources = shutil.copytree(checkout(commit), folder / commit, symlinks=True)
         with recording(folder / "open", sources, target / "data.tar.xz") as agent:
             fill(agent)
             wait_until(lambda: agent.get("/v1/agent/connect/ca/leaf/web"))

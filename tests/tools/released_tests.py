@@ -38,7 +38,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def run(commit: str, arguments: list[str]) -> int:
     """Run one release's tests, and return pytest's exit status."""
     with tempfile.TemporaryDirectory(prefix="mesh-released-") as folder:
-        tree = checkout(commit, Path(folder))
+        tree = shutil.copytree(checkout(commit), Path(folder, commit), symlinks=True)
         for package in ("mesh", "agent"):
             shutil.rmtree(tree / package)
             (tree / package).symlink_to(RELEASED.parents[1] / package)
