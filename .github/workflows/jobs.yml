@@ -1,0 +1,54 @@
+# Runs jobs of .ci/run in parallel. push.yml and nightly.yml choose them.
+name: Jobs
+
+on:
+  workflow_call:
+    inputs:
+      jobs:
+        description: The names of the jobs, as a JSON array
+        type: string
+        required: true
+      pytest-options:
+        description: Options for every run of pytest
+        type: string
+        default: ""
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    name: ${{ matrix.job }}
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(inputs.jobs) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    container:
+      # The tests install Debian's packages, and create network namespaces and cgroups.
+      image: debian:12
+      options: --privileged --init
+      volumes:
+        - /tmp # containerd cannot put overlayfs on the container's own overlayfs
+    steps:
+      - name: Install the prerequisites
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates git make procps python3-venv xz-utils
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
+          persist-credentials: false
+      - uses: actions/setup-node@v5
+        if: matrix.job == 'scripts'
+        with:
+          node-version: 22
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run "$JOB"
+        env:
+          JOB: ${{ matrix.job }}
+          PYTEST_ADDOPTS: ${{ inputs.pytest-options }}

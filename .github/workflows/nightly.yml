@@ -1,0 +1,29 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "jobs=$(.ci/run list | jq --raw-input --null-input --compact-output '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  check:
+    needs: list
+    uses: ./.github/workflows/jobs.yml
+    with:
+      jobs: ${{ needs.list.outputs.jobs }}
+      pytest-options: --reverse # finds tests that depend on their order
