@@ -11,7 +11,7 @@ from mesh.model.acl import Rule
 from mesh.model.command import EntriesApply
 from mesh.model.query import GetCatalogSummary
 from mesh.resources.document import Document, entry_of
-from tests.agent.api.test_ui_api import register, sidecar
+from tests.agent.api.registrations import register, sidecar
 
 UP = {"CheckID": "serfHealth", "Name": "Serf", "Status": "passing"}
 

@@ -5,17 +5,7 @@ import pytest
 from mesh.errors import NoLeader
 from mesh.model.command import VirtualIpsBegin
 from mesh.model.query import ListVirtualIps, ReadOptions
-
-
-async def register(api, node: str, *, service=None, checks=()) -> None:
-    body = {"Node": node, "Address": "10.0.0.1", "Checks": [{"Node": node, **check} for check in checks]}
-    assert (await api.put("/v1/catalog/register", body | ({"Service": service} if service else {}))).text == "true"
-
-
-def sidecar(name: str, *upstreams: str, mode: str = "") -> dict[str, object]:
-    declared = [{"DestinationName": upstream, "LocalBindPort": 9000} for upstream in upstreams]
-    proxy = {"DestinationServiceName": name, "Mode": mode, "Upstreams": declared}
-    return {"Service": f"{name}-sidecar-proxy", "Port": 21000, "Kind": "connect-proxy", "Proxy": proxy}
+from tests.agent.api.registrations import register, sidecar
 
 
 @pytest.fixture

@@ -6,65 +6,19 @@ import socket
 import pytest
 import trio
 
-from agent.dataplane.downstream.http2_session import Http2Session
-from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S, HttpAccepted
+from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S
 from agent.dataplane.io.connection import WRITE_BYTES_HIGH
 from agent.dataplane.io.watched import READ_BYTES
-from mesh.http.head import RequestHead
 from mesh.http2 import frames
 from mesh.http2.frames import CANCEL, NO_ERROR, frame_head, settings_frame
 from mesh.http2.multiplexer import ClientMultiplexer
 from mesh.http2.sender import QUEUED_BYTES_HIGH
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
+from tests.agent.dataplane.http2_client import GET, Client, sessions
 from tests.agent.dataplane.own_sidecars import all_closed, at_rest, until_end
 
-GET = RequestHead(b"GET", b"/", None, b"api", ())
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 SLACK_S = 2.0
-
-
-class Client:
-    """Says what it is told to, and keeps what it hears."""
-
-    def __init__(self, stream):
-        self.stream = stream
-        self.frames = ClientMultiplexer()
-        self.answers = {}  # bodies, by stream
-        self.heard = b""
-        self._turn = trio.Lock()  # to speak
-
-    async def ask(self, times=1):
-        """Streams of requests that are complete."""
-        begun = [self.frames.begin(GET) for _ in range(times)]
-        for one in begun:
-            self.frames.end(one)
-        await self.flush()
-        return begun
-
-    async def flush(self):
-        async with self._turn:
-            if data := self.frames.take():
-                await self.stream.send_all(data)
-
-    async def listen(self):
-        with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            while data := await self.stream.receive_some():
-                self.heard += data
-                for delivery in self.frames.receive(data):
-                    number = delivery.stream.number
-                    self.answers[number] = self.answers.get(number, b"") + delivery.body
-                await self.flush()
-
-    @property
-    def goaways(self):
-        """Codes."""
-        at, found = 0, []
-        while at < len(self.heard):
-            length = int.from_bytes(self.heard[at : at + 3], "big")
-            if self.heard[at + 3] == frames.GOAWAY:
-                found.append(int.from_bytes(self.heard[at + 13 : at + 17], "big"))
-            at += 9 + length
-        return found
 
 
 @pytest.fixture
@@ -132,11 +86,6 @@ async def test_answers_that_no_window_lets_through_are_held_within_a_limit(autoj
     assert max(queued) <= QUEUED_BYTES_HIGH + READ_BYTES
     await trio.sleep(IDLE_TIMEOUT_S + SLACK_S)
     await at_rest(world)
-
-
-def sessions(world):
-    found = [one.session for one in world.reactor._handlers.values() if isinstance(one, HttpAccepted)]
-    return [session for session in found if isinstance(session, Http2Session)]
 
 
 @pytest.mark.parametrize(

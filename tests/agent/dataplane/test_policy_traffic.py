@@ -11,25 +11,15 @@ from mesh.authz.observed import Edge, ObservedListener
 from mesh.http.path import PathPolicy
 from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.proxy.sidecar_config import AccessLogConfig, Permission, SourceRule
+from tests.agent.dataplane.policy_requests import DENIED, GET, HELLO, ask
 from tests.support.agents.processes import wait_until
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
-GET = b"GET %s HTTP/1.1\r\nHost: api\r\n%s\r\n"
 UPGRADE = b"Connection: upgrade\r\nUpgrade: websocket\r\n"
-HELLO = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello"
-DENIED = b"RBAC: access denied"
 
 
 def under(prefix):
     return PathMatch("prefix", prefix)
-
-
-def ask(peer, path=b"/", *headers):
-    """Status and body of a GET."""
-    lines = b"".join(header + b"\r\n" for header in headers)
-    peer.send(GET % (path, lines))
-    head, body = peer.read_message()
-    return int(head.split()[1]), body
 
 
 def plain_client(hops):

@@ -8,8 +8,8 @@ from mesh.http2.frames import ENHANCE_YOUR_CALM, INITIAL_WINDOW_SIZE, reset_fram
 from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
 from mesh.http2.sender import STALLED_SWEEPS
 from mesh.proxy.pool import IDLE_TIMEOUT_S
+from tests.agent.dataplane.http2_client import Client, sessions
 from tests.agent.dataplane.own_sidecars import all_closed, at_rest
-from tests.agent.dataplane.test_http2_abuse import Client, sessions
 
 SIZE = 10_000
 BODY = b"x" * SIZE

@@ -8,7 +8,7 @@ from agent.dataplane.control import Stats
 from mesh.authz import source_rules
 from mesh.jwt.rules import TokenRule
 from mesh.model.intention import Intention
-from tests.agent.dataplane.test_policy_traffic import DENIED, HELLO, ask
+from tests.agent.dataplane.policy_requests import DENIED, HELLO, ask
 from tests.support.credentials.issuers import ISSUER, jwk, jwks, token
 
 RULE = TokenRule(issuer=ISSUER, audiences=("api",), keys=jwks(), payload_header="x-payload")

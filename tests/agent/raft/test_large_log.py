@@ -14,7 +14,7 @@ from mesh.raft.compaction import SMALL_STATE_BYTES, Compactor
 from mesh.raft.log import RaftLog
 from mesh.raft.messages import Configuration, Entry, EntryKind, HardState, Server, SnapshotMeta, encode_configuration
 from mesh.raft.ready import Compaction, Write
-from tests.agent.raft.test_driver import CONFIG, Cluster, three
+from tests.agent.raft.driver_cluster import CONFIG, Cluster, three
 
 SMALL_CACHE = replace(CONFIG, trailing_bytes=2000, snapshot_bytes=5000)
 VALUES = [b"%04d" % number * 250 for number in range(40)]

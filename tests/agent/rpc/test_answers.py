@@ -1,19 +1,16 @@
 """Calls that are answered: many on one connection, errors as their class, large answers, and over TLS."""
 
 import random
-import ssl
-import time
 
 import pytest
 import trio
 
-from agent.dataplane.tls import contexts
 from agent.net.addresses import Address
 from agent.raft.transport import RaftTransport
 from agent.rpc import RpcPool, RpcServer
 from mesh.errors import MeshError, NoLeader, NotLeader, Refused, Unreachable
 from tests.agent.rpc.rpc_pair import Service, listen, running, until
-from tests.support.credentials.certificates import CA, KEY, LEAF, key_pem, pem
+from tests.agent.rpc.tls_contexts import tls_contexts
 
 
 async def test_who_asks_a_server_learns_what_time_it_is_there():
@@ -74,18 +71,6 @@ async def test_a_server_that_does_not_know_what_it_is_asked_is_named_as_the_one_
         ) as error:
             await pool.call(address, b"new", timeout_s=5)
         assert type(error.value) is MeshError  # as which callers that can do without an answer know it
-
-
-def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """A server's and a client's, under one root."""
-    now = int(time.time())
-    ages = {"not_before_s": now - 60, "not_after_s": now + 3600}
-    root = CA.change(**ages).build()
-    leaf = pem(LEAF.change(**ages).build(root, KEY))
-    return (
-        contexts.server_context(leaf, key_pem(KEY), (pem(root),)),
-        contexts.client_context(leaf, key_pem(KEY), (pem(root),)),
-    )
 
 
 async def test_calls_and_raft_messages_run_over_tls_and_nothing_runs_without(nursery):

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from agent.rpc.tls_stream import TlsStream
-from tests.agent.rpc.test_answers import tls_contexts
+from tests.agent.rpc.tls_contexts import tls_contexts
 
 
 @pytest.mark.parametrize("last", [b"", b"goodbye"])

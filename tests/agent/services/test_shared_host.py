@@ -10,8 +10,7 @@ from agent.definitions import check_definition, service_definition
 from agent.services.local_state import LocalState
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import Sidecar
-from agent.system.runtime import Runtime
-from mesh.acl.ports import PortUse, port_use
+from mesh.acl.ports import PortUse
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.tenants import Tenant, Tenants
 from mesh.acl.usage import Usage
@@ -19,25 +18,16 @@ from mesh.errors import PermissionDenied
 from mesh.model.catalog import Proxy, Service
 from mesh.proxy.sidecar_config import InboundListener, SidecarConfig
 from mesh.proxyconfig.inbound import with_ports
+from tests.agent.services.shared_host import API_PORT, SHOP, host, meshed, register, upstream, withheld
 from tests.support.state.acl_states import rights
 
-SHOP = rights("service:write:shop*", "service:read:*")
 BILLING = rights("service:write:billing*", "service:read:*")
 BOTH = rights("service:write:shop*", "service:write:billing*")
-API_PORT = 8500
 CONTAINER = "192.0.2.7"  # a documentation address, which no host has
-
-
-def meshed(name: str, port: int, sidecar: dict | None = None, **proxy: object) -> dict:
-    return {"Name": name, "Port": port, "Connect": {"SidecarService": {"Proxy": proxy, **(sidecar or {})}}}
 
 
 def named(*ports: int) -> list[dict]:
     return [{"Name": f"port-{port}", "Port": port} for port in ports]
-
-
-def upstream(port: int, address: str = "") -> list[dict]:
-    return [{"DestinationName": "db", "LocalBindPort": port, "LocalBindAddress": address}]
 
 
 def exposing(local_port: int, listener_port: int = 7001, path: str = "/x") -> dict:
@@ -91,23 +81,10 @@ REACHING = {
 }
 
 
-def host(data_dir: Path | None = None) -> LocalState:
-    return LocalState("n1", Runtime(seed=1), data_dir=data_dir, agent_ports=(API_PORT,))
-
-
-async def register(state: LocalState, body: dict, who: Rights, token: str = "") -> None:
-    await state.add_service(service_definition(body), rights=who, token=token or f"secret-{id(who)}")
-
-
 async def restarted(data_dir: Path) -> LocalState:
     state = host(data_dir)
     await state.restore()
     return state
-
-
-def withheld(state: LocalState, name: str, use: str, port: int, address: str = "127.0.0.1") -> bool:
-    asked = port_use(use, address, port, state.tenants.is_local)
-    return state.tenants.objection(f"{name}-sidecar-proxy", name, asked) is not None
 
 
 @pytest.mark.parametrize("body", REACHING.values(), ids=REACHING)

@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.acl.ports import PortUse
-from tests.agent.services.test_shared_host import SHOP, host, meshed, register, upstream, withheld
+from tests.agent.services.shared_host import SHOP, host, meshed, register, upstream, withheld
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
