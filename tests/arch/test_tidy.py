@@ -15,37 +15,45 @@ MODULE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 90
 
 
-def _name(path: Path) -> str:
-    return str(path.relative_to(ROOT))
+@pytest.fixture(scope="module")
+def modules():
+    """The facts that the tests check, by the path of each source file. Each file is parsed once."""
+    names = {path: ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in SOURCES}
+    known = set(names.values())
+    return {str(path.relative_to(ROOT)): Module(name, path.read_text(), known) for path, name in names.items()}
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=_name)
-def test_no_module_outgrows_its_noun(path: Path) -> None:
-    assert len(path.read_text().splitlines()) <= MODULE_LINES_MAX
+class Module:
+    def __init__(self, name, text, known):
+        tree = ast.parse(text)
+        nodes = list(ast.walk(tree))
+        self.name, self.text = name, text
+        self.docstring = ast.get_docstring(tree)
+        self.imports = _imported(tree, known) - {name}
+        self.attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+        self.function_lines = [
+            (node.name, node.end_lineno - node.lineno + 1)
+            for node in nodes
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        ]
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=_name)
-def test_no_function_outgrows_a_screen(path: Path) -> None:
-    functions = [
-        node
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    ]
-    too_long = {
-        f.name: f.end_lineno - f.lineno + 1 for f in functions if f.end_lineno - f.lineno + 1 > FUNCTION_LINES_MAX
-    }
-    assert not too_long
+def test_no_module_is_too_long(modules):
+    assert [path for path, module in modules.items() if len(module.text.splitlines()) > MODULE_LINES_MAX] == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=_name)
-def test_nothing_is_left_to_do_later(path: Path) -> None:
-    text = path.read_text()
-    assert not [word for word in ("TODO", "FIXME", "XXX", "NotImplementedError") if word in text]
+def test_no_function_is_too_long(modules):
+    functions = [(path, name, lines) for path, module in modules.items() for name, lines in module.function_lines]
+    assert [(path, name) for path, name, lines in functions if lines > FUNCTION_LINES_MAX] == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=_name)
-def test_every_module_says_what_it_is(path: Path) -> None:
-    assert ast.get_docstring(ast.parse(path.read_text()))
+def test_no_module_has_unfinished_work(modules):
+    words = ("TODO", "FIXME", "XXX", "NotImplementedError")
+    assert [(path, word) for path, module in modules.items() for word in words if word in module.text] == []
+
+
+def test_every_module_has_a_docstring(modules):
+    assert [path for path, module in modules.items() if not module.docstring] == []
 
 
 @pytest.mark.parametrize(
@@ -66,24 +74,21 @@ def test_start_up_imports_only_what_it_needs(module: str, unwanted: set[str]) ->
 _SETTINGS_READ_BY_NOBODY_ELSE = {"raft_multiplier"}
 
 
-def test_every_setting_has_an_effect() -> None:
+def test_every_setting_has_an_effect(modules):
     values = ast.parse((ROOT / "agent/config/values.py").read_text())
     fields = [field for each in values.body if isinstance(each, ast.ClassDef) for field in each.body]
     settings = {
         field.target.id for field in fields if isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name)
     }
     showing = ("agent/config", "agent/api/local/debug_config")  # to read and to show is no effect
-    readers = [p for p in SOURCES if _name(p).startswith("agent/") and not _name(p).startswith(showing)]
-    readers.append(ROOT / "agent/config/values.py")  # what its own methods hand out
-    nodes = [node for path in readers for node in ast.walk(ast.parse(path.read_text()))]
-    read = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    readers = [path for path in modules if path.startswith("agent/") and not path.startswith(showing)]
+    readers.append("agent/config/values.py")  # what its own methods hand out
+    read = {attribute for path in readers for attribute in modules[path].attributes}
     assert settings - read == _SETTINGS_READ_BY_NOBODY_ELSE
 
 
-def test_no_files_import_each_other_in_a_circle() -> None:
-    names = {path: ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in SOURCES}
-    modules = set(names.values())
-    imports = {name: _imported(ast.parse(path.read_text()), modules) - {name} for path, name in names.items()}
+def test_no_files_import_each_other_in_a_circle(modules):
+    imports = {module.name: module.imports for module in modules.values()}
     while free := {name for name, wanted in imports.items() if not wanted & imports.keys()}:
         imports = {name: wanted for name, wanted in imports.items() if name not in free}
     assert not imports
