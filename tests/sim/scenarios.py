@@ -1,6 +1,6 @@
 """What our gossip must achieve, as scenarios with a pass mark each, beside what others have published or we measured.
 
-Each function runs one seed and returns its measures; `SCENARIOS` says how measures of many seeds are judged. `make sim`
+Each function runs one seed and returns its measures. `SCENARIOS` has the limits for many seeds. `.ci/run sim`
 runs them all, the tests a few seeds.
 """
 

@@ -1,4 +1,4 @@
-"""`make sim`: gossip's scenarios over many seeds, as a table beside the references; status 1 when a mark is missed."""
+"""`.ci/run sim`: run gossip's scenarios with many seeds and print a table. The status is 1 if a limit is missed."""
 
 import argparse
 import concurrent.futures
@@ -22,7 +22,7 @@ def run(number: str, seed: int) -> Measures:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="make sim", description=__doc__)
+    parser = argparse.ArgumentParser(prog=".ci/run sim", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="number", help=f"which: {' '.join(BY_NUMBER)} [default: all]")
     parser.add_argument("--seeds", type=int, help="seeds of each [default: as many as each needs]")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes [default: one for each core]")

@@ -1,4 +1,4 @@
-"""Puts known bugs into a copy of our sources, one at a time, and runs the test that must notice: `make mutants`."""
+"""Puts known bugs into a copy of our sources, one at a time, and runs the test that must notice: `.ci/run mutants`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Raft under random faults for as long as there is time: `make soak` (ARGS="--seconds 3600 --first 100000")."""
+"""Raft under random faults for as long as there is time: `.ci/run soak --seconds 3600 --first 100000`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def main() -> int:
     """Runs one seed after the other; 1 at the first that fails."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=300.0, help="how long to run")
-    parser.add_argument("--first", type=int, default=1000, help="the first seed; `make test` has those below 200")
+    parser.add_argument("--first", type=int, default=1000, help="the first seed; the tests have those below 200")
     given = parser.parse_args()
     began = reported = time.monotonic()
     seed, events = given.first, 0

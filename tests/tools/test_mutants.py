@@ -1,4 +1,4 @@
-"""The catalogue of known bugs fits the sources; whether each is caught, `make mutants` tells."""
+"""The catalogue of known bugs fits the sources; whether each is caught, `.ci/run mutants` tells."""
 
 from tests.tools.mutants import ROOT, mutants
 
