@@ -20,6 +20,7 @@ from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
 from mesh.state.fsm import Fsm
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
 
@@ -38,7 +39,7 @@ def config(**changes) -> AgentConfig:
 
 async def failed_start(capsys, settings: AgentConfig) -> str:
     """The one line that a start that fails leaves on standard error."""
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         assert await run_agent(settings, Runtime()) == 1
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 1, lines
@@ -94,7 +95,7 @@ async def test_a_false_assertion_in_the_state_stops_the_agent_with_its_reason(ca
         raise AssertionError("the state is not what it was")
 
     monkeypatch.setattr(Fsm, "apply", broken)
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         assert await run_agent(config(), Runtime()) == 1
     captured = capfd.readouterr()
     assert captured.err == "mesh agent: internal error: AssertionError: the state is not what it was\n"
@@ -117,7 +118,7 @@ async def test_a_reload_that_is_asked_for_during_the_start_waits_for_its_end(mon
 
     monkeypatch.setattr(Host, "run", hang_up_and_run)
     settings = config()
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         assert await run_agent(settings, Runtime(), load_again=load_again) == 0
     assert reloaded == [True]
 
@@ -218,7 +219,7 @@ def test_clients_leave_on_an_interrupt_and_over_the_api_even_if_the_caller_goes_
     with pytest.raises(TimeoutError):
         asked.request("PUT", "/v1/agent/leave", timeout_s=0.3)
     for client in clients:
-        assert client.running.wait(10) == 0
+        assert client.running.wait(DEADLINE_S) == 0
         assert "leaving the cluster" in client.log.read_text()
     wait_until(lambda: server.get("/v1/catalog/nodes").count(b'"Node":"c') == 0)
 

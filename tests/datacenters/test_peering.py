@@ -15,7 +15,8 @@ from mesh.model.peering import peering_server_name
 from mesh.model.query import ListPeerings, ReadOptions
 from mesh.model.remotes import Origin
 from mesh.model.transaction import NodeOperation, ServiceOperation
-from tests.support.agents.clusters import WAIT_S, until, world
+from tests.support.agents.clusters import until, world
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.peerings import (
     FAST,
     Relay,
@@ -41,7 +42,7 @@ def time_out_soon(*leaders) -> None:
 
 async def peer_despite_elections(acceptor, dialer, address: str) -> None:
     """A busy machine may elect another leader during a call, which then fails. The next attempt has a new token."""
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         while True:
             with suppress(MeshError):
                 await peer(acceptor, dialer, address)

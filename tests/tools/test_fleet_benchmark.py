@@ -10,7 +10,8 @@ from benchmarks.fleet.workload import FLIPPED_NODE, POPULAR, Workload
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
 from mesh.model.command import Register
-from tests.support.agents.clusters import WAIT_S, until, world
+from tests.support.agents.clusters import until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 KEY = bytes(range(32))
 
@@ -31,7 +32,7 @@ async def test_simulated_agents_register_get_certificates_and_follow_a_health_ch
         settings["retry_join"] = ["{}:{}".format(*server.cluster.gossip.address)]
         (tmp_path / "agent.json").write_text(json.dumps(settings))
         generator = Generator("generator", tmp_path / "agent.json", size)
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             await generator.register(nursery, range(size.agents))
             await generator.start_sidecars()
         store = server.cluster.store
@@ -39,5 +40,5 @@ async def test_simulated_agents_register_get_certificates_and_follow_a_health_ch
         assert set(store.agent_keys.rows) >= {"simulated-00000", "simulated-00001"}
         assert await generator.wait_current("critical", 0.0) == size.agents
         await server.write(popular("critical"))
-        assert await generator.wait_current("critical", WAIT_S) == 0
+        assert await generator.wait_current("critical", DEADLINE_S) == 0
         nursery.cancel_scope.cancel()

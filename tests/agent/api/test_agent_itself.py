@@ -10,6 +10,7 @@ import trio.testing
 from agent.config import AgentConfig
 from agent.config.values import Telemetry
 from tests.agent.api.own_agent import NODE_ID, Agent, gossip_driver
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_self_says_who_the_agent_is_and_hides_its_key(agent: Agent) -> None:
@@ -108,7 +109,7 @@ async def streamed(agent: Agent, target: str, wanted: bytes, begun: Callable[[],
     async with await trio.open_tcp_stream(url.host, url.port) as stream:
         await stream.send_all(f"GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
         data = b""
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while b"\r\n\r\n" not in data:
                 data += await stream.receive_some()
             await trio.testing.wait_all_tasks_blocked()

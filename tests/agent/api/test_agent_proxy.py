@@ -26,6 +26,7 @@ from mesh.proxy.description import (
     TargetDescription,
 )
 from mesh.proxy.tap import TapRecord
+from tests.support.host.deadlines import DEADLINE_S
 
 
 def record(**fields):
@@ -121,10 +122,10 @@ def served():
 
     thread = threading.Thread(target=trio.run, args=(serve,))
     thread.start()
-    assert started.wait(10)
+    assert started.wait(DEADLINE_S)
     yield Served(views, problems, found[0])
     stop.set()
-    thread.join(10)
+    thread.join(DEADLINE_S)
     assert not thread.is_alive()
 
 

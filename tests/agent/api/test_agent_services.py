@@ -11,6 +11,7 @@ import trio.testing
 
 from mesh.model.config_entry import ConfigEntry
 from tests.agent.api.own_agent import WEB, Agent
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_registering_answers_an_empty_200_and_the_service_is_listed_exactly(agent: Agent) -> None:
@@ -163,7 +164,7 @@ async def waiting(agent: Agent, service_id: str, content: str) -> AsyncIterator[
     async def ask() -> None:
         answers.append(await agent.get(f"/v1/agent/service/{service_id}", hash=content, wait="60s"))
 
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask)
             yield answers

@@ -16,6 +16,7 @@ from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.usage import Usage
 from mesh.errors import ConfigError
 from mesh.http.head import RequestHead
+from tests.support.host.deadlines import DEADLINE_S
 
 
 class One:
@@ -63,7 +64,7 @@ def test_a_full_disk_is_an_error_of_the_log_and_stops_nobody(caplog):
     log = log_to("/dev/full")
     with caplog.at_level(logging.ERROR, logger="mesh.log"):
         log.note(HEAD, "", "10.0.0.1", ApiResponse(200))
-        until = time.monotonic() + 10
+        until = time.monotonic() + DEADLINE_S
         while not caplog.records and time.monotonic() < until:
             time.sleep(0.01)
     log.close()

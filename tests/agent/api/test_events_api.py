@@ -11,6 +11,7 @@ from agent.gossip.user_events import EVENTS_MAX, UserEvents
 from agent.system.runtime import Runtime
 from mesh.model.catalog import Service
 from tests.support.agents.gossip_agents import gossip_driver, serving
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import MemoryBackend
 
 
@@ -55,7 +56,7 @@ async def test_fired_event_reaches_every_agent_and_wakes_who_waits(agents):
     async def block():
         answers.append(await db.get("/v1/event/list", params={"index": "1", "name": "deploy"}))
 
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(block)
             fired = await web.put("/v1/event/fire/deploy", content=b"42")
@@ -87,7 +88,7 @@ async def test_filters_say_which_nodes_keep_the_event(agents):
         ("to-all", {}),
     ):
         assert (await db.put(f"/v1/event/fire/{name}", params=params)).status_code == 200
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         while "to-all" not in await names(web) or len(await names(web)) < 3:
             await trio.sleep(0.02)
     assert sorted(await names(web)) == ["to-all", "to-blue", "to-web-service"]

@@ -12,6 +12,7 @@ from agent.gossip.keyring_file import KeyringFile
 from agent.state.backends.pools import Pools
 from mesh.errors import ConfigError
 from tests.support.agents.gossip_agents import gossip_driver, serving
+from tests.support.host.deadlines import DEADLINE_S
 
 OLD, NEW = bytes(range(32)), bytes(range(16))
 
@@ -29,7 +30,7 @@ async def lan(nursery, tmp_path):
     await nursery.start(first.run)
     await nursery.start(second.run)
     await second.join(["{}:{}".format(*first.address)])
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         while len(first.members()) < 2:
             await trio.sleep(0.01)
     return first

@@ -12,6 +12,7 @@ from agent.http.settings import HttpSettings
 from agent.rpc.calls import OperatorCall
 from agent.system.runtime import Runtime
 from tests.support.agents.clusters import Running, three_servers, until
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.described_responses import client_of
 
 
@@ -29,7 +30,7 @@ async def api_of(agent: Running) -> AsyncIterator[httpx.AsyncClient]:
 
 async def healthy(http: httpx.AsyncClient, *, servers: int = 3) -> dict:
     """The body of /health once it says that all is well."""
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         while True:
             response = await http.get("/v1/operator/autopilot/health")
             body = response.json()

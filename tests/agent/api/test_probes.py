@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.deadlines import DEADLINE_S
 
 PROBE_PORT = 8505
 
@@ -21,7 +22,7 @@ class Probed(AgentProcess):
         )
 
     def probe(self, path: str) -> tuple[int, str]:
-        connection = http.client.HTTPConnection(self.address, PROBE_PORT, timeout=5)
+        connection = http.client.HTTPConnection(self.address, PROBE_PORT, timeout=DEADLINE_S)
         try:
             connection.request("GET", path)
             response = connection.getresponse()
@@ -122,4 +123,4 @@ def test_each_probe_answers_its_own_question(agents):
     client.running.send_signal(signal.SIGTERM)
     client.expect("/ready", "stopping")
     client.expect("/live", "ok", status=200)
-    assert client.running.wait(10) == 0
+    assert client.running.wait(DEADLINE_S) == 0

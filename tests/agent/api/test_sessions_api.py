@@ -3,6 +3,8 @@
 import pytest
 import trio
 
+from tests.support.host.deadlines import DEADLINE_S
+
 
 @pytest.fixture
 async def host(api):
@@ -124,7 +126,7 @@ async def test_whoever_waits_for_a_lock_hears_of_the_end_of_its_session(api, hos
     async def wait() -> None:
         answers.append(await api.get("/v1/kv/k", index=index, wait="30s"))
 
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait)
             while not len(api.backend.registry):

@@ -13,6 +13,7 @@ from agent.system.runtime import Runtime
 from mesh.model.command import KvDelete, KvSet
 from mesh.model.query import GetKv, ListNodes, ReadOptions
 from tests.support.agents.clusters import Running, three_servers, until, world
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.described_responses import client_of
 
 PATH = "/v1/snapshot"
@@ -110,6 +111,6 @@ async def test_a_new_cluster_takes_over_the_identity_of_the_one_that_was_saved()
         async def names() -> list[str]:
             return [node.node for node in (await agent.backend.read(ListNodes(), ReadOptions())).value]
 
-        with trio.fail_after(15):  # the leader's duties begin anew: it adds itself
+        with trio.fail_after(DEADLINE_S):  # the leader's duties begin anew: it adds itself
             while "new" not in await names():
                 await trio.sleep(0.01)

@@ -23,6 +23,7 @@ from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, Refused
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig, IssuedLeaf
 from tests.support.credentials.certificates import KEY, NOW_S
 from tests.support.credentials.root_rotation import rotate
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import StateBackend, WallClock
 
 LIFE_S = LEAF_LIFETIME_S + authority.BACKDATE_S
@@ -352,7 +353,7 @@ async def test_files_and_their_directory_are_private(backend, nursery, tmp_path)
     await nursery.start(manager.run)
     await manager.leaf("web")
     directory = tmp_path / "leaves"
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         while not (directory / "roots").exists():  # written beside the first leaf
             await trio.sleep(0.01)
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
@@ -408,7 +409,7 @@ async def test_leaf_of_another_cluster_in_the_data_directory_is_not_used(backend
         manager = manager_of(other, data_dir=tmp_path)
         release = manager.hold("web")
         await second.start(manager.run)
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             while (leaf := manager.current("web")) is None or leaf == old:
                 await trio.sleep(0.01)
         assert other.fsm.store.cluster_id in leaf.issued.spiffe_id

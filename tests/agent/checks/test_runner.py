@@ -14,6 +14,7 @@ from mesh.errors import NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check, CheckStatus
 from mesh.model.command import Register
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 from tests.support.peers.check_targets import listening
 from tests.support.state.state_backend import MemoryBackend
@@ -230,7 +231,7 @@ async def test_aliases_that_name_each_other_say_what_the_other_checks_do(host: H
         await host.state.add_check(check_definition({"Name": name, **target}))
     for status in ("passing", "critical", "warning", "passing"):
         await host.runner.heartbeat("disk", status=status, output="so")
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             await host.settled()  # they do not go on answering each other
         assert (host.status("a"), host.status("b")) == (status, status)
         assert len(host.output("a")) < 100

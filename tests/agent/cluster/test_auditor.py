@@ -10,6 +10,7 @@ from mesh.errors import ConfigError, StorageFailed
 from mesh.model.command import KvSet
 from mesh.state import audit
 from tests.support.agents.clusters import until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 
 def first_failure(group: BaseExceptionGroup) -> StorageFailed:
@@ -34,7 +35,7 @@ async def lead_one_astray(tmp_path: Path, names: list[str]) -> None:
         await leader.write(KvSet("k"))
         await until(lambda: "k" in follower.cluster.store.kv.rows)
         del follower.cluster.store.kv.rows["k"]  # as a defect would
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             while True:
                 index = leader.cluster.store.kv.rows["k"].modify_index
                 await leader.write(KvSet("k", b"%d" % index, cas_index=index))

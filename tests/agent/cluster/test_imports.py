@@ -7,7 +7,8 @@ from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import Deregister, Register
 from mesh.model.query import ListImportedHealth, StandingRead
 from mesh.model.remotes import GatewayAddress, Origin
-from tests.support.agents.clusters import WAIT_S, until, world
+from tests.support.agents.clusters import until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 WEST = Origin("west")
 API = ListImportedHealth(WEST, "api")
@@ -20,7 +21,7 @@ def sidecar(node, service="api"):
 
 async def watch_until(agent, nodes):
     index = 0
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         while True:
             answer = await agent.backend.read(API, StandingRead(index, for_sidecars=True))
             if [row.node.node for row in answer.value] == nodes:

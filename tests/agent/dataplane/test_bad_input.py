@@ -7,6 +7,8 @@ import time
 
 import pytest
 
+from tests.support.host.deadlines import DEADLINE_S
+
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -24,7 +26,7 @@ def assert_serving(hops, app=None):
 
 def connect(hops, port):
     sock = socket.create_connection((hops.address, port), 5)
-    sock.settimeout(5)
+    sock.settimeout(DEADLINE_S)
     return sock
 
 
@@ -109,7 +111,7 @@ def test_a_flood_of_silent_connections_stops_at_the_cap_and_leaves_room_for_othe
     hops = pair.hops(connections_max=50)
     app = assert_serving(hops)
     silent = [connect(hops, hops.inbound_port) for _ in range(80)]
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + DEADLINE_S
     while pair.worker.counter("envoy_listener_downstream_cx_overflow") < 20 and time.monotonic() < deadline:
         pass
     assert pair.worker.counter("envoy_listener_downstream_cx_overflow") >= 20

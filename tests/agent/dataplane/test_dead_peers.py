@@ -11,6 +11,7 @@ from agent.dataplane.io.connection import probe_hosts
 from mesh.proxy import liveness
 from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import monitored, until_end
+from tests.support.host.deadlines import DEADLINE_S
 
 SO_ATTACH_FILTER = 26
 DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
@@ -85,7 +86,7 @@ async def test_a_busy_request_fails_when_the_host_disappears(world_of, monkeypat
     lose_packets(monitored(world))
     await trio.sleep(0.02)  # the kernel's clock is coarse
     await client.send_all(b"more")
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         assert (await client.receive_some()).startswith(b"HTTP/1.1 503 ")
 
 
@@ -96,7 +97,7 @@ async def test_http2_pings_detect_a_peer_that_does_not_respond(world_of, respond
     client, app = await connected(world, b"GET / HTTP/1.1\r\nHost: api\r\n\r\n")
     (dialed,) = (one for one in monitored(world) if hasattr(one, "endpoint"))
     (accepted,) = monitored(world) - {dialed}
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         if responds:
             await trio.sleep(0.4)
             await app.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")

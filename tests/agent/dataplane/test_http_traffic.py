@@ -10,6 +10,7 @@ import threading
 import pytest
 
 from tests.support.agents.processes import wait_until
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import TIMEOUT_S
 
 GET = b"GET /path?q=1 HTTP/1.1\r\nHost: api\r\n\r\n"
@@ -209,7 +210,7 @@ def test_an_application_that_refuses_an_upload_and_closes_is_heard(pair):
             client.sock.send(bytes(1 << 20))  # until every buffer on the way is full
     app.send(b"HTTP/1.1 413 Payload Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
     app.close()
-    client.sock.settimeout(10)
+    client.sock.settimeout(DEADLINE_S)
     assert client.read_head().startswith(b"HTTP/1.1 413 ")
 
 

@@ -24,6 +24,7 @@ from agent.dataplane.telemetry.metrics import (
     TargetMetrics,
 )
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, encode_metrics, interval_from_environment
+from tests.support.host.deadlines import DEADLINE_S
 
 LABELS = {"direction": "outbound", "upstream": "api", "envoy_listener_address": "x", "local_cluster": "web"}
 
@@ -155,7 +156,7 @@ def test_samples_are_sent_each_interval_to_the_collector_of_the_moment():
         assert export.is_due(endpoint, 160.0)
         export.send([("a", {}, 1.0)])
         assert not export.is_due(endpoint, 161.0)
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + DEADLINE_S
         while not bodies:
             assert time.monotonic() < deadline
             time.sleep(0.01)

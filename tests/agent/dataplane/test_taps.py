@@ -12,6 +12,7 @@ from mesh.errors import ConfigError, LimitExceeded
 from mesh.http.head import RequestHead
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxy.tap import TapFilter
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.http2_peers import GOOD, GRPC, OK, App, connect
 
 GET = b"GET /x?q=1 HTTP/1.1\r\nHost: api\r\nAuthorization: secret\r\n\r\n"
@@ -101,7 +102,7 @@ def test_requests_of_a_real_worker_are_shown_as_they_end(pair):
     client.send(GET.replace(b"/x", b"/y"))
     client.read_message()
     seen = []
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + DEADLINE_S
     while len(seen) < 2:
         assert time.monotonic() < deadline
         seen += pair.worker.ask(Tap("k", wanted)).records
@@ -125,7 +126,7 @@ def test_a_tap_shows_tcp_connections_when_they_end(pair):
     application.read(4)
     client.reset()
     assert application.was_reset()
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + DEADLINE_S
     while not (records := pair.worker.ask(Tap("tcp", wanted)).records):
         assert time.monotonic() < deadline
     (record,) = records

@@ -16,6 +16,7 @@ from mesh.proxy.sidecar_config import EndpointConfig, OriginatedTls
 from mesh.traffic.credentials import Credential
 from tests.support.agents.processes import wait_until
 from tests.support.credentials.certificates import OTHER_KEY, key_pem
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.external_servers import ExternalCa, ExternalServer, server_context
 
 CA, OTHER_CA = ExternalCa(), ExternalCa("another CA")
@@ -130,11 +131,11 @@ def test_http2_is_negotiated_and_has_the_scheme_https(pair, http2):
     context, hops = server_context(SERVER), pair.hops()
     context.set_alpn_protocols(["h2"])
     with socket.create_server((hops.address, 0)) as listener:
-        listener.settimeout(10)
+        listener.settimeout(DEADLINE_S)
         hops.apply(target=target(*listener.getsockname(), OriginatedTls(NAME, ca=CA.bundle), http2=http2))
         hops.client().send(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         with context.wrap_socket(listener.accept()[0], server_side=True) as sock:
-            sock.settimeout(10)
+            sock.settimeout(DEADLINE_S)
             assert sock.selected_alpn_protocol() == "h2"
             connection = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False))
             connection.initiate_connection()

@@ -13,6 +13,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from agent.dataplane.control import Ack
 from agent.dataplane.telemetry.tracing import Tracer
 from mesh.proxy.trace_context import RemoteContext, read_context
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.http2_peers import GRPC, OK, App, connect
 
 TRACE_ID = 0x0AF7651916CD43DD8448EB211C80319C
@@ -170,7 +171,7 @@ def trace_to(hops, endpoint, **arguments):
 def sent_spans(hops, spans, count):
     """(of the caller's sidecar, of the other), each time."""
     hops.apply()  # tracing is off again: what is queued is sent
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + DEADLINE_S
     while len(spans) < count:
         assert time.monotonic() < deadline
         time.sleep(0.01)

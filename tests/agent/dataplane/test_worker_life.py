@@ -20,9 +20,11 @@ from agent.dataplane.control import Ack, Adopt, Configure, Drain, Handover, Nack
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import AccessLogConfig, ConfigChange, EndpointConfig, SourceRule, WorkerConfig
 from tests.support.agents.workers import REPOSITORY, WorkerProcess
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.sidecars.mesh_pair import Pair
 
+LATE_S, NEVER_S = 5 * DEADLINE_S, 10 * DEADLINE_S  # a drain that waits this long fails its test first
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 
@@ -142,7 +144,7 @@ def test_noise_on_the_control_socket_only_ends_that_connection(pair):
     valid = frame(Configure(WorkerConfig(1)))
     for number in range(60):
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-            sock.settimeout(5)
+            sock.settimeout(DEADLINE_S)
             sock.connect(str(pair.worker.path))
             if number % 3:
                 noise = bytearray(valid)
@@ -168,16 +170,14 @@ def test_drain_finishes_what_is_under_way_and_exits(own):
     busy.send(GET)
     app = hops.app()
     app.read_message()
-    idle_deadline = time.monotonic() + 5
-    while own.worker.counter("mesh_worker_connections_open") < 3 and time.monotonic() < idle_deadline:
-        pass
-    own.worker.drain(10.0)
+    until(lambda: own.worker.counter("mesh_worker_connections_open") >= 3)
+    own.worker.drain(NEVER_S)
     assert idle.at_end()
     with pytest.raises(ConnectionRefusedError):
         hops.client()
     app.send(OK)
     assert busy.read_message()[1] == b"ok"
-    assert own.worker.process.wait(5) == 0
+    assert own.worker.process.wait(DEADLINE_S) == 0
     assert not own.worker.path.exists()
     hops.close()
 
@@ -190,7 +190,7 @@ def test_a_worker_that_exits_with_its_agent_waits_a_moment_for_another(tmp_path)
         worker.connect()
         worker.ping()
         worker.disconnect()
-        assert worker.process.wait(10) == 0
+        assert worker.process.wait(DEADLINE_S) == 0
     finally:
         worker.close()
 
@@ -214,13 +214,13 @@ def test_out_of_descriptors_refuses_new_connections_and_recovers(tmp_path):
         for _ in range(100):
             with contextlib.suppress(OSError):
                 flood.append(socket.create_connection((hops.address, hops.outbound_port), 2))
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + DEADLINE_S
         while not own.worker.counter("mesh_listener_accept_failures") and time.monotonic() < deadline:
             time.sleep(0.01)
         assert own.worker.counter("mesh_listener_accept_failures") > 0
         for sock in flood:
             sock.close()
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + DEADLINE_S
         answer = None
         while answer != b"ok" and time.monotonic() < deadline:
             with contextlib.suppress(OSError, AssertionError):
@@ -282,7 +282,7 @@ def test_access_log_lines_are_written_in_envoys_format(pair, tmp_path):
     client = hops.client()
     client.send(b'GET /x?y HTTP/1.1\r\nHost: api\r\nUser-Agent: a"b\r\nX-Request-Id: id-1\r\n\r\n')
     assert client.read_message()[1] == b"ok"
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + DEADLINE_S
     while not path.exists() or not path.read_text():
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -322,7 +322,7 @@ def accepts(address, port):
 
 
 def until(condition):
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + DEADLINE_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -334,7 +334,7 @@ def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
     direct.send(GET)
     app = hops.app()
     app.read_message()
-    assert own.worker.ask(Drain(30.0, idle_s=1.0, outbound_s=0.01)) == Ack(own._version)
+    assert own.worker.ask(Drain(NEVER_S, idle_s=1.0, outbound_s=0.01)) == Ack(own._version)
     until(lambda: not accepts(hops.address, hops.inbound_port))
     for _ in range(100):  # longer than outbound_s: the request under way may still need to call others
         assert accepts(hops.address, hops.outbound_port)
@@ -343,21 +343,21 @@ def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
     assert body == b"ok"
     assert b"connection: close" in head
     until(lambda: not accepts(hops.address, hops.outbound_port))
-    assert own.worker.process.wait(5) == 0
+    assert own.worker.process.wait(DEADLINE_S) == 0
     hops.close()
 
 
 @pytest.mark.parametrize("by_signal", [False, True])
 def test_a_more_urgent_drain_ends_the_one_before(own, by_signal):
     hops = own.hops()
-    assert own.worker.ask(Drain(60.0, outbound_s=50.0)) == Ack(own._version)
+    assert own.worker.ask(Drain(NEVER_S, outbound_s=LATE_S)) == Ack(own._version)
     until(lambda: not accepts(hops.address, hops.inbound_port))
     assert accepts(hops.address, hops.outbound_port)
     if by_signal:  # as when the host shuts down
         own.worker.process.terminate()
     else:
-        assert own.worker.drain(60.0) == Ack(own._version)
-    assert own.worker.process.wait(5) == 0
+        assert own.worker.drain(NEVER_S) == Ack(own._version)
+    assert own.worker.process.wait(DEADLINE_S) == 0
     hops.close()
 
 
@@ -368,7 +368,7 @@ def test_a_draining_worker_answers_one_more_request_on_an_idle_connection(own):
     for peer in (client, idle):
         peer.send(GET)
         assert peer.read_message()[1] == b"ok"
-    assert own.worker.ask(Drain(60.0, idle_s=10.0, outbound_s=50.0)) == Ack(own._version)  # inbound only
+    assert own.worker.ask(Drain(NEVER_S, idle_s=LATE_S, outbound_s=LATE_S)) == Ack(own._version)  # inbound only
     assert own.worker.ping().draining  # it was asked before; now it does
     client.send(GET)
     head, body = client.read_message()
@@ -376,10 +376,10 @@ def test_a_draining_worker_answers_one_more_request_on_an_idle_connection(own):
     assert b"connection: close" in head
     assert client.at_end()
     client.close()
-    assert own.worker.ask(Drain(30.0, idle_s=0.05)) == Ack(own._version)
+    assert own.worker.ask(Drain(NEVER_S, idle_s=0.05)) == Ack(own._version)
     assert idle.at_end()  # no request arrived within `idle_s`
     idle.close()
-    assert own.worker.process.wait(5) == 0
+    assert own.worker.process.wait(DEADLINE_S) == 0
     hops.close()
 
 
@@ -391,7 +391,7 @@ def test_a_response_under_way_when_a_drain_begins_is_not_the_last_if_it_did_not_
     app.read_message()
     app.send(OK[:-1])
     assert b"connection: close" not in client.read_head()
-    assert own.worker.ask(Drain(30.0, idle_s=10.0)) == Ack(own._version)
+    assert own.worker.ask(Drain(NEVER_S, idle_s=LATE_S)) == Ack(own._version)
     assert own.worker.ping().draining
     app.send(OK[-1:])
     assert client.read(2) == b"ok"
@@ -401,7 +401,7 @@ def test_a_response_under_way_when_a_drain_begins_is_not_the_last_if_it_did_not_
     assert body == b"ok"
     assert b"connection: close" in head
     assert client.at_end()
-    assert own.worker.process.wait(5) == 0
+    assert own.worker.process.wait(DEADLINE_S) == 0
     hops.close()
 
 
@@ -463,7 +463,7 @@ def test_sockets_pass_from_worker_to_worker_and_unused_ones_are_let_go(own, tmp_
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((hops.address, 7777), 5)
         own.worker.drain(5.0)
-        assert own.worker.process.wait(10) == 0
+        assert own.worker.process.wait(DEADLINE_S) == 0
         for _ in range(5):
             assert ask_once(hops)[1] == b"ok"
     finally:

@@ -12,6 +12,7 @@ from mesh.errors import ConfigError
 from mesh.gossip.events import UserEventReceived
 from tests.support.agents.clusters import until, world
 from tests.support.agents.gossip_agents import gossip_driver
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
 
@@ -79,7 +80,7 @@ async def test_an_agent_that_leaves_looks_for_nobody_any_more():
             interval_s=0.01,
             attempts_max=0,
         )
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             async with trio.open_nursery() as searches:
                 await joining.start(searches)
                 joining.stop_looking()

@@ -14,6 +14,7 @@ from mesh.model.catalog import Node
 from mesh.model.command import AclModeSet, KvLock, KvSet, Register, SessionCreate, SessionDestroy
 from mesh.model.query import ListKv, ReadOptions
 from mesh.model.session import Session
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import MemoryBackend
 
 EVENT = UserEvent("1", "_rexec", b'{"Prefix": "_rexec", "Session": "s"}')
@@ -35,7 +36,7 @@ def results(backend: MemoryBackend) -> dict[str, bytes]:
 
 async def written(backend: MemoryBackend, name: str) -> None:
     index = 0
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         while name not in results(backend):
             index = (await backend.read(ListKv("_rexec/"), ReadOptions(min_index=index))).meta.index
 
@@ -77,7 +78,7 @@ async def test_a_quiet_command_gives_signs_of_life_and_ends_with_its_session(tmp
     assert os.read(reader, 9) == b"up\n"
     await written(backend, "out/00001")
     await backend.apply(SessionDestroy("s"))
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await trio.lowlevel.wait_readable(reader)
     assert os.read(reader, 9) == b""  # nobody has it open any more
     os.close(reader)

@@ -7,6 +7,7 @@ import trio
 import trio.testing
 
 from agent.http.arrivals import Arrivals, Seen
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_news_from_elsewhere_wake_the_one_who_waits_and_nobody_once_all_is_over(nursery):
@@ -22,7 +23,7 @@ async def test_news_from_elsewhere_wake_the_one_who_waits_and_nobody_once_all_is
 
     nursery.start_soon(run)
     arrivals.add(ours.fileno())
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as waiters:
             waiters.start_soon(arrivals.wait, ours.fileno(), lambda: Seen.END if news else Seen.NOTHING)
             await trio.testing.wait_all_tasks_blocked()
@@ -50,7 +51,7 @@ async def test_end_behind_data_is_looked_at_too(nursery):
 
     nursery.start_soon(arrivals.run)
     arrivals.add(ours.fileno())
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as waiters:
             waiters.start_soon(arrivals.wait, ours.fileno(), look)
             await trio.testing.wait_all_tasks_blocked()
@@ -86,7 +87,7 @@ async def test_what_comes_while_many_are_answered_is_answered_before_other_tasks
         for _, theirs in pairs[:2]:
             theirs.send(b"request")
         nursery.start_soon(arrivals.run)
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             while "others" not in order:
                 await trio.sleep(0)
         waiters.cancel_scope.cancel()

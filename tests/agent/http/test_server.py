@@ -21,6 +21,7 @@ from agent.net.batch_listener import BatchListener
 from agent.system.runtime import Runtime
 from agent.telemetry import Metrics
 from mesh.errors import ConfigError
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import MemoryBackend
 
 LOOPBACK = TcpListen("ports.http", "127.0.0.1", 0)
@@ -70,7 +71,7 @@ async def ask(stream, path="/client") -> bytes:
 
 
 async def until(condition) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         while not condition():
             await trio.sleep(0.005)
 
@@ -238,7 +239,7 @@ async def test_drain_answers_what_is_in_progress_then_run_ends():
         idle, waiting = [await trio.open_tcp_stream(*address) for _ in range(2)]
         await waiting.send_all(b"GET /forever?index=1 HTTP/1.1\r\nHost: a\r\n\r\n")
         await until(lambda: server.connection_count == 2)
-        with trio.fail_after(5):
+        with trio.fail_after(DEADLINE_S):
             await server.drain(2.0)
             for stream in (idle, waiting):
                 assert await stream.receive_some() == b""
@@ -319,7 +320,7 @@ async def test_https_port_survives_clients_that_do_not_speak_tls(tls_contexts):
             async with await trio.open_tcp_stream(*server.addresses[0]) as stream:
                 if sent:
                     await stream.send_all(sent)
-                with trio.fail_after(5):
+                with trio.fail_after(DEADLINE_S):
                     try:
                         while await stream.receive_some():
                             pass

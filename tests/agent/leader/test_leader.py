@@ -7,7 +7,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.cluster import bootstrap
+from agent.cluster import bootstrap, departure
 from agent.leader import duties
 from agent.leader.catalog import ALIVE_OUTPUT, FAILED_OUTPUT, SETTLED_S, UNKNOWN_NODE_GRACE_S, CatalogReconciler
 from agent.leader.voters import PROMOTION_INTERVAL_S
@@ -21,7 +21,8 @@ from mesh.raft.messages import HeartbeatRequest, decode_message, encode_message
 from mesh.state import queries
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from tests.support.agents.clusters import RAFT, WAIT_S, three_servers, until, world
+from tests.support.agents.clusters import RAFT, three_servers, until, world
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
 
@@ -82,10 +83,11 @@ async def test_a_member_that_leaves_vanishes_from_the_catalog():
         await until(lambda: "c1" not in node_names(cluster))
 
 
-async def test_a_server_that_leaves_hands_over_and_is_no_voter_any_more():
+async def test_a_server_that_leaves_hands_over_and_is_no_voter_any_more(monkeypatch):
+    monkeypatch.setattr(departure, "REMOVAL_DEADLINE_S", 2 * DEADLINE_S)
     async with three_servers() as cluster:
         old = cluster.leader()
-        with trio.fail_after(3):  # it hears of its removal; otherwise it would wait for that in vain
+        with trio.fail_after(DEADLINE_S):  # the server must learn of its removal, and not wait for its own deadline
             await old.leave()
         await until(lambda: cluster.leader() is not None)
         leader = await cluster.wait_for_leader()
@@ -195,7 +197,7 @@ async def test_a_rebuilt_server_leads_while_the_lost_one_is_still_a_voter_at_its
         rebuilt = await cluster.start_server("s3", node_id="new-s3", rpc_port=port)
         raft = rebuilt.cluster.raft
         await until(lambda: "new-s3" in raft.status.voters)
-        with trio.fail_after(WAIT_S):
+        with trio.fail_after(DEADLINE_S):
             while (leader := cluster.leader()) is not rebuilt:
                 if leader is not None:
                     with contextlib.suppress(MeshError):  # a busy machine elects leaders in between

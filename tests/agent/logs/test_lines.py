@@ -13,6 +13,7 @@ from agent.logs import lines as logs
 from agent.logs import targets as log_targets
 from agent.logs.lines import JsonFormatter, LineWriter, TextFormatter, agent_log, tapped_log
 from agent.logs.targets import LogFile, RotatedFile, Stream
+from tests.support.host.deadlines import DEADLINE_S
 
 
 def record(level: int, text: str) -> logging.LogRecord:
@@ -150,7 +151,7 @@ def test_syslog_may_be_a_stream_of_messages(tmp_path, monkeypatch):
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as daemon:
         daemon.bind(path)
         daemon.listen()
-        daemon.settimeout(5)
+        daemon.settimeout(DEADLINE_S)
         with agent_log("INFO", as_json=False, unix_time_s=time.time, syslog_facility="LOCAL1"):
             for text in ("no leader", "a leader"):
                 logging.getLogger("mesh.part").warning(text)
@@ -168,7 +169,7 @@ def test_syslog_has_severity_and_facility(tmp_path, monkeypatch):
     monkeypatch.setattr(log_targets, "_SYSLOG_PATHS", (str(tmp_path / "none"), path))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
         daemon.bind(path)
-        daemon.settimeout(5)
+        daemon.settimeout(DEADLINE_S)
         with agent_log("INFO", as_json=False, unix_time_s=time.time, syslog_facility="LOCAL1"):
             logging.getLogger("mesh.part").warning("no leader")
             message = daemon.recv(1000).decode()

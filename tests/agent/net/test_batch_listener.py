@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from agent.net.batch_listener import ACCEPTS_MAX, BatchListener
+from tests.support.host.deadlines import DEADLINE_S
 
 
 def connect(stack: ExitStack, listener: BatchListener) -> None:
@@ -49,5 +50,5 @@ async def test_without_descriptors_it_says_so_and_goes_on_when_there_are_some():
                     await listener.accept()
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 stack.enter_context((await listener.accept()).socket)

@@ -25,6 +25,7 @@ from mesh.raft.messages import (
 )
 from mesh.raft.ready import Compaction, Write
 from tests.support.agents.clusters import three_servers, until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 THREE = Configuration((Server("a", "10.0.0.1:8300"), Server("b", "10.0.0.2:8300"), Server("c", "10.0.0.3:8300")))
 ONLY_A = Configuration(THREE.voters[:1])
@@ -145,7 +146,7 @@ async def test_the_last_of_three_servers_goes_on_alone_and_others_join_it(tmp_pa
             await agent.kill()
         cluster.agents.clear()
         (tmp_path / "s2" / "raft" / "peers.json").write_text('[{"id": "id-s2", "address": "127.0.0.1:8300"}]')
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             alone = await cluster.start_server("s2", tmp_path / "s2")
         assert await cluster.wait_for_leader() is alone
         assert (await alone.backend.read(GetKv("kept"), ReadOptions())).value.value == b"yes"

@@ -9,6 +9,7 @@ from agent.net.addresses import Address
 from agent.rpc import RpcPool, RpcServer
 from agent.rpc.caller import UNKNOWN, Caller
 from mesh.errors import NoLeader, NotLeader, ProtocolError, Refused
+from tests.support.host.deadlines import DEADLINE_S
 
 
 class Service:
@@ -67,6 +68,6 @@ async def running(**limits: int):
 
 
 async def until(condition) -> None:
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         while not condition():
             await trio.sleep(0.005)

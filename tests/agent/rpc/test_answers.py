@@ -11,6 +11,7 @@ from agent.rpc import RpcPool, RpcServer
 from mesh.errors import MeshError, NoLeader, NotLeader, Refused, Unreachable
 from tests.agent.rpc.rpc_pair import Service, listen, running, until
 from tests.agent.rpc.tls_contexts import tls_contexts
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_who_asks_a_server_learns_what_time_it_is_there():
@@ -22,7 +23,7 @@ async def test_who_asks_a_server_learns_what_time_it_is_there():
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve, listeners)
         await nursery.start(pool.run)
-        await pool.call(address, b"echo x", timeout_s=5)
+        await pool.call(address, b"echo x", timeout_s=DEADLINE_S)
         assert heard == [(address, 1234.5)]
         nursery.cancel_scope.cancel()
 
@@ -32,7 +33,7 @@ async def test_calls_share_a_connection_and_answers_come_in_any_order():
         answers = {}
 
         async def call(body: bytes) -> None:
-            answers[body] = await pool.call(address, body, timeout_s=5)
+            answers[body] = await pool.call(address, body, timeout_s=DEADLINE_S)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(call, b"wait")
@@ -46,7 +47,7 @@ async def test_calls_share_a_connection_and_answers_come_in_any_order():
 
 async def test_a_large_answer_arrives_whole():
     async with running() as (_, _, pool, address):
-        assert len(await pool.call(address, b"big 20000000", timeout_s=10)) == 20_000_000
+        assert len(await pool.call(address, b"big 20000000", timeout_s=DEADLINE_S)) == 20_000_000
 
 
 async def test_errors_cross_the_wire_as_their_class():
@@ -60,7 +61,7 @@ async def test_errors_cross_the_wire_as_their_class():
             await pool.call(address, b"refused", timeout_s=5)
         with pytest.raises(Exception, match="internal error"):
             await pool.call(address, b"bug", timeout_s=5)
-        assert await pool.call(address, b"echo still here", timeout_s=5) == b"still here"
+        assert await pool.call(address, b"echo still here", timeout_s=DEADLINE_S) == b"still here"
         assert server.connection_count == 1
 
 
@@ -69,7 +70,7 @@ async def test_a_server_that_does_not_know_what_it_is_asked_is_named_as_the_one_
         with pytest.raises(
             MeshError, match=rf"server at 127.0.0.1:{address[1]} runs an older version.*upgrade it"
         ) as error:
-            await pool.call(address, b"new", timeout_s=5)
+            await pool.call(address, b"new", timeout_s=DEADLINE_S)
         assert type(error.value) is MeshError  # as which callers that can do without an answer know it
 
 
@@ -84,8 +85,8 @@ async def test_calls_and_raft_messages_run_over_tls_and_nothing_runs_without(nur
     await nursery.start(server.serve, listeners)
     for part in (pool, plain_pool, transport):
         await nursery.start(part.run)
-    assert await pool.call(address, b"echo secret", timeout_s=5) == b"secret"
-    assert len(await pool.call(address, b"big 3000000", timeout_s=5)) == 3_000_000
+    assert await pool.call(address, b"echo secret", timeout_s=DEADLINE_S) == b"secret"
+    assert len(await pool.call(address, b"big 3000000", timeout_s=DEADLINE_S)) == 3_000_000
     with pytest.raises(Unreachable):
         await plain_pool.call(address, b"echo x", timeout_s=5)
     for number in range(20):

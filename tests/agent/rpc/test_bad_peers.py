@@ -11,6 +11,7 @@ from agent.rpc import server as rpc_server
 from agent.rpc.frames import CALL_BYTES_MAX, MAGIC, Call, Hello, Ping, Purpose, frame, message_frame, preface
 from mesh.errors import LimitExceeded, Unreachable
 from tests.agent.rpc.rpc_pair import running, until
+from tests.support.host.deadlines import DEADLINE_S
 
 
 @pytest.mark.parametrize(
@@ -31,15 +32,15 @@ from tests.agent.rpc.rpc_pair import running, until
 )
 async def test_bad_bytes_close_that_connection_only(junk: bytes):
     async with running() as (service, server, pool, address):
-        assert await pool.call(address, b"echo before", timeout_s=5) == b"before"
+        assert await pool.call(address, b"echo before", timeout_s=DEADLINE_S) == b"before"
         stream = await trio.open_tcp_stream(*address)
         await stream.send_all(junk)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             await until_closed(stream)
         await stream.aclose()
         await until(lambda: server.connection_count == 1)
         assert server.counters["connections_malformed"] == 1
-        assert await pool.call(address, b"echo after", timeout_s=5) == b"after"
+        assert await pool.call(address, b"echo after", timeout_s=DEADLINE_S) == b"after"
         assert service.waiting == 0
 
 
@@ -95,11 +96,12 @@ async def test_unfinished_frames_of_all_connections_together_are_capped(monkeypa
             with contextlib.suppress(trio.BrokenResourceError):
                 await stream.send_all(preface(purpose) + start + frame(bytes(8_000_000))[:500_000])
         await until(lambda: server.counters["connections_malformed"] == 4)
-        assert await pool.call(address, b"echo small", timeout_s=5) == b"small"
+        assert await pool.call(address, b"echo small", timeout_s=DEADLINE_S) == b"small"
         for stream in streams:
             await stream.aclose()
         await until(lambda: server.connection_count == 1)
-        assert await pool.call(address, b"echo " + bytes(900_000), timeout_s=5) == bytes(900_000)  # all given back
+        body = bytes(900_000)  # all given back
+        assert await pool.call(address, b"echo " + body, timeout_s=DEADLINE_S) == body
 
 
 async def test_connections_from_one_address_are_capped():
@@ -112,7 +114,7 @@ async def test_connections_from_one_address_are_capped():
             await stream.aclose()
         await until(lambda: server.connection_count == 0)
         await trio.sleep(0.1)  # the pool's back-off
-        assert await pool.call(address, b"echo x", timeout_s=5) == b"x"
+        assert await pool.call(address, b"echo x", timeout_s=DEADLINE_S) == b"x"
 
 
 async def test_open_calls_on_one_connection_are_capped(monkeypatch):
@@ -127,7 +129,7 @@ async def test_open_calls_on_one_connection_are_capped(monkeypatch):
             received += await stream.receive_some()
         assert service.waiting == 10
         await stream.aclose()
-        assert await pool.call(address, b"echo x", timeout_s=5) == b"x"
+        assert await pool.call(address, b"echo x", timeout_s=DEADLINE_S) == b"x"
 
 
 async def test_a_flood_of_pings_does_not_starve_other_connections():
@@ -147,9 +149,9 @@ async def test_a_flood_of_pings_does_not_starve_other_connections():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pour)
             nursery.start_soon(swallow)
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 for number in range(20):
-                    assert await pool.call(address, b"echo %d" % number, timeout_s=5) == b"%d" % number
+                    assert await pool.call(address, b"echo %d" % number, timeout_s=DEADLINE_S) == b"%d" % number
             nursery.cancel_scope.cancel()
         await stream.aclose()
 
@@ -164,4 +166,4 @@ async def test_a_connection_reset_at_any_byte_leaves_the_server_as_it_was():
             await stream.aclose()
         await until(lambda: server.connection_count == 0 and service.waiting == 0)
         assert server.counters["connections_crashed"] == 0
-        assert await pool.call(address, b"echo x", timeout_s=5) == b"x"
+        assert await pool.call(address, b"echo x", timeout_s=DEADLINE_S) == b"x"

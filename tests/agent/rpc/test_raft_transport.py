@@ -7,6 +7,7 @@ import trio
 from agent.raft.transport import QUEUED_MESSAGES_MAX, STANDBY_INTERVAL_S, RaftTransport
 from agent.rpc import RpcServer
 from tests.agent.rpc.rpc_pair import Service, listen
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_raft_messages_arrive_in_order_and_again_after_the_peer_restarts(nursery):
@@ -17,7 +18,7 @@ async def test_raft_messages_arrive_in_order_and_again_after_the_peer_restarts(n
         server = RpcServer(service.handle, receive_raft=service.receive_raft)
         async with trio.open_nursery() as nursery:
             await nursery.start(server.serve, listeners)
-            with trio.fail_after(5):
+            with trio.fail_after(DEADLINE_S):
                 number = 0
                 while len(service.raft) < count:
                     transport.send("s2", b"%d" % number)

@@ -17,6 +17,7 @@ from agent.system.capacity import client_descriptors_max
 from agent.system.gate import BATCH_MAX, HANDSHAKES
 from mesh.errors import LimitExceeded, OutcomeUnknown, Unreachable
 from tests.agent.rpc.rpc_pair import listen, running, until
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_more_blocking_queries_than_one_connection_holds_leave_room_for_other_calls():
@@ -47,7 +48,7 @@ async def test_at_the_limit_of_blocking_queries_only_those_are_rejected(monkeypa
         await until(lambda: service.waiting == 10)
         with pytest.raises(LimitExceeded, match="too many blocking queries"):
             await block()
-        assert await pool.call(address, b"echo x", timeout_s=5) == b"x"
+        assert await pool.call(address, b"echo x", timeout_s=DEADLINE_S) == b"x"
         pool.drop(address)
 
 
@@ -55,7 +56,7 @@ async def test_at_the_limit_of_blocking_queries_only_those_are_rejected(monkeypa
 @pytest.mark.parametrize("is_server_host", [False, True])
 async def test_a_server_can_open_a_raft_connection_to_a_full_port(limit, is_server_host):
     async with running(**{limit: 1}, is_server_host=lambda _: is_server_host) as (_, server, pool, address):
-        await pool.call(address, b"echo x", timeout_s=5)
+        await pool.call(address, b"echo x", timeout_s=DEADLINE_S)
         if is_server_host:
             await (await open_connection(address, Purpose.RAFT, None)).stream.aclose()
         if not is_server_host or limit == "connections_per_ip_max":

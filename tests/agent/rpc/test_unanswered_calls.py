@@ -11,6 +11,7 @@ from agent.rpc import pool as rpc_pool
 from agent.rpc.frames import Call, Purpose, message_frame, preface
 from mesh.errors import OutcomeUnknown, Unreachable
 from tests.agent.rpc.rpc_pair import Service, listen, running, until
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_a_cancelled_call_is_cancelled_at_the_server():
@@ -52,10 +53,10 @@ async def test_a_refused_connection_is_unreachable_and_tried_again_later(nursery
     listeners = await trio.open_tcp_listeners(address[1], host="127.0.0.1")
     server = RpcServer(service.handle, receive_raft=service.receive_raft)
     await nursery.start(server.serve, listeners)
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         while True:
             try:
-                assert await pool.call(address, b"echo x", timeout_s=5) == b"x"
+                assert await pool.call(address, b"echo x", timeout_s=DEADLINE_S) == b"x"
                 break
             except Unreachable:
                 await trio.sleep(0.02)
@@ -116,7 +117,7 @@ async def test_a_dropped_connection_ends_its_calls_and_the_next_call_connects_an
             await until(lambda: service.waiting == 1)
             pool.drop(address)
         assert len(outcomes) == 1
-        assert await pool.call(address, b"echo x", timeout_s=5) == b"x"
+        assert await pool.call(address, b"echo x", timeout_s=DEADLINE_S) == b"x"
         assert server.counters["connections_accepted"] == 2
 
 

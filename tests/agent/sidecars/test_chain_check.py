@@ -7,6 +7,7 @@ import trio.testing
 
 from agent.sidecars.chain_check import check_apply, check_chains
 from mesh.model.config_entry import ConfigEntry
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import MemoryBackend
 
 
@@ -19,7 +20,7 @@ class Held(dict):
 
     def get(self, *arguments):
         self.wanted.set()
-        self.free.wait(10)
+        self.free.wait(DEADLINE_S)
         return super().get(*arguments)
 
 
@@ -41,6 +42,6 @@ async def test_a_change_is_not_looked_at_in_the_middle_of_another_one(nursery):
     await trio.testing.wait_all_tasks_blocked()
     assert checked == []
     body.free.set()
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         while len(checked) < 2:
             await trio.sleep(0.001)

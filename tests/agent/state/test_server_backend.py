@@ -24,6 +24,7 @@ from mesh.model.command import (
 from mesh.model.query import GetKv, ListKv, ReadOptions, StandingRead
 from mesh.raft.messages import VoteRequest, encode_message
 from tests.support.agents.clusters import three_servers, until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 
 async def get(agent, key: str, **options):
@@ -234,7 +235,7 @@ async def test_raft_messages_of_a_stranger_close_its_connection_and_are_counted(
         vote = VoteRequest(term + 1, 1 << 40, term, pre=False, transfer=True)
         hello = message_frame(Hello("stranger"))
         await stream.send_all(preface(Purpose.RAFT) + hello + frame(encode_message(vote)))
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while await stream.receive_some():
                 pass
         await stream.aclose()

@@ -21,7 +21,8 @@ from mesh.model.query import GetKv, ListKv, ListServiceHealth, ReadOptions, Stan
 from mesh.state import bulk
 from mesh.subscriptions.messages import BATCHES, REQUESTS, Request, Subscribe, Topic
 from mesh.wire import encode
-from tests.support.agents.clusters import WAIT_S, three_servers, until, world
+from tests.support.agents.clusters import three_servers, until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 API = ListServiceHealth("api", connect=True)
 STALE = ReadOptions(consistency="stale")
@@ -249,9 +250,9 @@ async def test_a_subscriber_that_does_not_read_is_dropped(monkeypatch):
         await cluster.wait_for_leader()
         stream, frames = await raw_stream(server, encode(Topic(GetKv("k"))))
         async with stream:
-            await frames.read(idle_s=WAIT_S)
+            await frames.read(idle_s=DEADLINE_S)
             rng = random.Random(1)
-            with trio.fail_after(WAIT_S):
+            with trio.fail_after(DEADLINE_S):
                 while metric(server, "mesh_subscriptions_streams"):
                     await server.write(KvSet("k", rng.randbytes(500_000)))
         assert metric(server, "mesh_subscriptions_dropped") == 1
@@ -264,7 +265,7 @@ async def test_an_invalid_topic_is_rejected_and_an_invalid_request_ends_the_stre
         await cluster.wait_for_leader()
         stream, frames = await raw_stream(server, b"no topic")
         async with stream:
-            while not (batch := BATCHES.decode(await frames.read(idle_s=WAIT_S))).acknowledged:
+            while not (batch := BATCHES.decode(await frames.read(idle_s=DEADLINE_S))).acknowledged:
                 pass
             assert b"undecodable" in bytes(batch.events[0])
             await stream.send_all(frame(REQUESTS.encode(Request(1))))

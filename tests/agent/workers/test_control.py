@@ -25,6 +25,7 @@ from agent.dataplane.control import (
 from agent.workers.control_client import connect
 from mesh.errors import ProtocolError, Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
+from tests.support.host.deadlines import DEADLINE_S
 
 EMPTY = WorkerConfig(version=0)
 
@@ -90,7 +91,7 @@ async def test_bytes_that_are_no_reply_end_the_connection(pair, data):
     client, worker = pair
     await worker.send_all(data)
     await worker.aclose()
-    with trio.fail_after(5):
+    with trio.fail_after(DEADLINE_S):
         await client.over.wait()
 
 

@@ -9,6 +9,7 @@ from agent.dataplane.upstream.dialed import dial_socket
 from agent.workers.socket_table import SocketTable
 from mesh.errors import ConfigError
 from mesh.proxy.resources import ListenerKey
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 
 
@@ -38,7 +39,7 @@ def congestion_control(sock):
 def test_loopback_alone_goes_without_the_congestion_control_of_the_host():
     with listen(ListenerKey(loopback_address(), 7001)) as listener, dial_socket("127.0.0.1") as dialed:
         dialed.connect_ex(listener.getsockname())
-        listener.settimeout(5)
+        listener.settimeout(DEADLINE_S)
         with listener.accept()[0] as accepted:
             assert {congestion_control(sock) for sock in (listener, dialed, accepted)} == {b"reno"}
     with socket.socket() as usual, dial_socket("192.0.2.1") as far, listen(ListenerKey("0.0.0.0", 0)) as everywhere:

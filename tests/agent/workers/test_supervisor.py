@@ -19,6 +19,7 @@ from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig, WorkerConfig
 from tests.support.agents.processes import gone, is_alive
 from tests.support.agents.workers import Authority
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 
 EMPTY = WorkerConfig(version=0)
@@ -53,7 +54,7 @@ async def test_worker_starts_with_the_first_configuration_and_is_fed_by_acknowle
     assert supervisor.fresh
     assert not supervisor.running
     assert await supervisor.stats() == ""
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         await supervisor.configure(EMPTY)
     reaper.append(supervisor.pid)
     assert supervisor.starts == 1
@@ -76,7 +77,7 @@ async def test_worker_that_dies_is_replaced_and_told_the_last_accepted_configura
     changes = []
     address = loopback_address()
     config = Authority().two_hops(outbound_port=9191, inbound_port=21000, app_port=8080, address=address, version=0)
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         await supervisor.configure(config)
     first = supervisor.pid
     supervisor.subscribe(lambda: supervisor.pid and changes.append(supervisor.pid))
@@ -123,7 +124,7 @@ async def test_worker_outlives_its_agent_and_the_next_agent_takes_it_over(tmp_pa
     async with trio.open_nursery() as agent:
         supervisor = new(tmp_path)
         await agent.start(supervisor.run)
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await supervisor.configure(EMPTY)
             await supervisor.configure(EMPTY)
         pid = supervisor.pid
@@ -134,7 +135,7 @@ async def test_worker_outlives_its_agent_and_the_next_agent_takes_it_over(tmp_pa
     async with trio.open_nursery() as agent:
         supervisor = new(tmp_path)
         await agent.start(supervisor.run)
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while not supervisor.running:
                 await trio.sleep(0.01)
         assert supervisor.pid == pid
@@ -150,7 +151,7 @@ async def test_worker_that_no_agent_can_find_any_more_ends(tmp_path, reaper):
     async with trio.open_nursery() as agent:
         supervisor = new(tmp_path)
         await agent.start(supervisor.run)
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await supervisor.configure(EMPTY)
         pid = supervisor.pid
         reaper.append(pid)
@@ -186,14 +187,14 @@ async def test_worker_that_no_agent_can_find_leaves_the_socket_of_the_next_one_a
     async with trio.open_nursery() as agent:
         first, second = new(tmp_path), new(tmp_path)
         await agent.start(first.run)
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await first.configure(EMPTY)
         pid = first.pid
         reaper.append(pid)
         shutil.rmtree(tmp_path / "workers")
         (tmp_path / "workers").mkdir()
         await nursery.start(second.run)
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await second.configure(EMPTY)
         reaper.append(second.pid)
         agent.cancel_scope.cancel()
@@ -209,7 +210,7 @@ async def test_worker_of_another_build_serves_until_there_is_one_of_ours_to_serv
     async with trio.open_nursery() as agent:
         supervisor = new(tmp_path)
         await agent.start(supervisor.run)
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await supervisor.configure(config)
         old = supervisor.pid
         reaper.append(old)
@@ -217,7 +218,7 @@ async def test_worker_of_another_build_serves_until_there_is_one_of_ours_to_serv
     monkeypatch.setattr("agent.workers.adoption.worker_code", lambda: "of another build")
     supervisor = new(tmp_path)
     await nursery.start(supervisor.run)
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         while not supervisor.running:
             await trio.sleep(0.01)
         assert not supervisor.fresh  # so nobody hands over a part of the picture
@@ -237,7 +238,7 @@ async def test_worker_of_dev_mode_ends_with_its_agent_and_leaves_its_ports_to_th
     async with trio.open_nursery() as agent:
         supervisor = WorkerSupervisor(runtime=Runtime(seed=1), data_dir=None)
         await agent.start(supervisor.run)
-        with trio.fail_after(15):
+        with trio.fail_after(DEADLINE_S):
             await supervisor.configure(config)
         pid = supervisor.pid
         reaper.append(pid)
@@ -253,7 +254,7 @@ async def test_hung_worker_is_killed_and_replaced(tmp_path, nursery, reaper, mon
     monkeypatch.setattr(place_module, "CALL_TIMEOUT_S", 0.5)
     supervisor = new(tmp_path)
     await nursery.start(supervisor.run)
-    with trio.fail_after(15):
+    with trio.fail_after(DEADLINE_S):
         await supervisor.configure(EMPTY)
     hung = supervisor.pid
     os.kill(hung, signal.SIGSTOP)

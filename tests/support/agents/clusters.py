@@ -16,15 +16,15 @@ from mesh.gossip.config import TEST
 from mesh.model.autopilot import AutopilotConfig
 from mesh.model.command import Applied, Command
 from mesh.raft.config import RaftConfig
+from tests.support.host.deadlines import DEADLINE_S
 
 # All servers share a process, which may get a tenth of a processor: whoever leads should still be heard in time.
 RAFT = RaftConfig(heartbeat_interval_s=0.05, election_timeout_s=0.6, lease_s=0.45, retransmit_s=0.15)
-WAIT_S = 60.0  # generous for the same reason; a healthy test never gets near it
 
 
 async def until(condition: Callable[[], object]) -> None:
     """Waits until the condition holds."""
-    with trio.fail_after(WAIT_S):
+    with trio.fail_after(DEADLINE_S):
         while not condition():
             await trio.sleep(0.01)
 
@@ -41,7 +41,7 @@ class Running:
     async def write(self, *commands: Command) -> bool:
         """Whether the last one did what it says. A busy machine elects leaders in between: each may be done twice."""
         done = False
-        with trio.fail_after(WAIT_S * len(commands)):
+        with trio.fail_after(DEADLINE_S * len(commands)):
             for command in commands:
                 done = await self._write(command)
         return done
