@@ -18,14 +18,15 @@ from mesh.proxy.sidecar_config import (
     OutboundListener,
     TargetConfig,
 )
-from tests.agent.dataplane.test_transparent import APPLICATION_USER, RULES, TRANSPARENT
+from tests.agent.dataplane.redirection import APPLICATION_USER, RULES, TRANSPARENT
 from tests.support.agents.workers import Authority
 from tests.support.envoy.envoy_static import serving
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
+from tests.support.host.needs import needs
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 from tests.support.peers.socket_peers import Application, Peer
 
-pytestmark = needs_namespaces
+pytestmark = [needs_namespaces, needs("envoy")]
 
 AUTHORITY, CERTIFICATE = Authority(), ExternalCa().issue("any.test")
 OUTSIDE, DENIED, LISTED, CLUSTER_IP = "10.9.0.2", "10.9.0.3", "10.9.0.4", "10.9.0.5"

@@ -14,10 +14,12 @@ from agent.xds.protos import from_dict
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
 from mesh.envoy.resources import TYPE_PREFIX
-from tests.agent.sidecars.test_explanation_agrees import accepted_config
 from tests.support.envoy.envoy_static import static_configuration
+from tests.support.host.needs import needs
 from tests.support.sidecars.manifest_mesh import manifest_mesh
-from tests.support.sidecars.random_configs import add_services
+from tests.support.sidecars.random_configs import accepted_config, add_services
+
+pytestmark = needs("envoy")
 
 SEEDS = range(*map(int, os.environ.get("ENVOY_SEEDS", "0:3").split(":")))
 

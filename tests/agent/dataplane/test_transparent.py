@@ -20,6 +20,7 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
 )
 from mesh.traffic.policy import PoolPolicy
+from tests.agent.dataplane.redirection import APPLICATION_USER, RULES, TRANSPARENT
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess, protocols
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
@@ -29,22 +30,6 @@ pytestmark = needs_namespaces
 
 HERE, OUTSIDE = "127.0.0.2", "10.9.0.2"
 API, SHOP = "240.0.0.1", "240.0.0.2"
-TRANSPARENT = OutboundListener(
-    "127.0.0.1", 15001, TargetConfig("original-destination", (), plain=True), role="transparent"
-)
-
-APPLICATION_USER = 4242
-# What the application's user dials, and port 7 of anybody.
-RULES = f"""
-table inet redirected {{
-  chain output {{
-    type nat hook output priority -100;
-    tcp dport 7 redirect to :15001
-    meta skuid {APPLICATION_USER} ip daddr != 127.0.0.0/8 meta l4proto tcp redirect to :15001
-    meta skuid {APPLICATION_USER} ip6 daddr != ::1 meta l4proto tcp redirect to :15001
-  }}
-}}
-"""
 
 
 class World:

@@ -12,12 +12,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from agent.analysis.explanation import Destination, ExplainedRequest, Explanation, ForwardedRequest, Instance, explain
-from agent.definitions.resources import read_resources
 from agent.rpc.traffic_calls import EdgesGathered
-from agent.sidecars.chain_check import check_apply
-from mesh.errors import Refused
 from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
-from tests.support.sidecars.random_configs import RandomConfig, Request, add_services, random_request
+from tests.support.sidecars.random_configs import Request, accepted_config, add_services, random_request
 
 DEFAULT_SEEDS = "0:20"
 SEEDS = range(*map(int, os.environ.get("EXPLAIN_SEEDS", DEFAULT_SEEDS).split(":")))
@@ -167,21 +164,6 @@ async def check_request(mesh: ManifestMesh, request: Request, found: Explanation
         summary = found.admission.status
         assert (CLOSE if summary == 403 and found.protocol == "tcp" else summary) in (denied or {200})
     return seen
-
-
-async def accepted_config(mesh: ManifestMesh, rng: random.Random):
-    """Return the manifests and entries of a random configuration that `mesh apply` accepts."""
-    for _ in range(50):
-        manifests = RandomConfig(rng).manifests()
-        reading = read_resources({"": "\n---\n".join(map(json.dumps, manifests)).encode()})
-        assert not reading.faults
-        entries = [one.entry for one in reading.accepted]
-        try:
-            await check_apply(mesh.backend, entries, (), datacenter="dc1")
-        except Refused:
-            continue
-        return manifests, entries
-    raise AssertionError("the generator makes too few valid configurations")
 
 
 async def check_seed(seed: int, reached: Counter[str]) -> None:

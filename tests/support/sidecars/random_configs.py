@@ -4,10 +4,14 @@ Every routing rule has a unique mark such as `m12`, which it sets in the respons
 """
 
 import itertools
+import json
 import random
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from agent.definitions.resources import read_resources
+from agent.sidecars.chain_check import check_apply
+from mesh.errors import Refused
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.manifest_mesh import ManifestMesh
 
@@ -293,3 +297,18 @@ def _host(service: str) -> str:
 def _filter(kind: str, **settings: object) -> dict[str, object]:
     field = "urlRewrite" if kind == "URLRewrite" else kind[0].lower() + kind[1:]
     return {"type": kind, field: settings}
+
+
+async def accepted_config(mesh: ManifestMesh, rng: random.Random):
+    """Return the manifests and entries of a random configuration that `mesh apply` accepts."""
+    for _ in range(50):
+        manifests = RandomConfig(rng).manifests()
+        reading = read_resources({"": "\n---\n".join(map(json.dumps, manifests)).encode()})
+        assert not reading.faults
+        entries = [one.entry for one in reading.accepted]
+        try:
+            await check_apply(mesh.backend, entries, (), datacenter="dc1")
+        except Refused:
+            continue
+        return manifests, entries
+    raise AssertionError("the generator makes too few valid configurations")
