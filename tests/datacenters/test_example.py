@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.e2e.test_examples import run_on_namespaces
+from tests.support.host.examples import run_on_namespaces
 from tests.support.host.needs import needs
 
 
