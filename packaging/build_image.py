@@ -4,6 +4,7 @@ It knows the instructions that ours needs. `FROM debian:SUITE-slim` is made by m
 its own. A stage's packages, all that stands before its first COPY, are kept for a day: so old may security updates be.
 """
 
+import argparse
 import fcntl
 import hashlib
 import json
@@ -133,8 +134,7 @@ def instructions(text: str) -> Iterator[tuple[str, str]]:
         yield name, rest.strip()
 
 
-def build(text: str, work: Path, out: Path) -> None:
-    given = {"MESH_VERSION": version()}
+def build(text: str, work: Path, out: Path, given: dict[str, str]) -> None:
     stages: dict[str, Stage] = {}
     for instruction, rest in instructions(text):
         match instruction:
@@ -144,7 +144,8 @@ def build(text: str, work: Path, out: Path) -> None:
                 config: dict[str, object] = {}
                 arguments: dict[str, str] = {}
             case "ARG":
-                arguments[rest] = given[rest]
+                name, _, default = rest.partition("=")
+                arguments[name] = given.get(name, default)
             case "RUN":
                 stage.run(rest, arguments)
             case "COPY":
@@ -173,7 +174,12 @@ def build(text: str, work: Path, out: Path) -> None:
 
 
 def main() -> None:
-    out = Path(sys.argv[1])
+    parser = argparse.ArgumentParser(description="Build the container image without a container engine.")
+    parser.add_argument("out", type=Path, help="the archive to write")
+    parser.add_argument("--build-arg", action="append", default=[], metavar="NAME=VALUE", help="set an ARG")
+    options = parser.parse_args()
+    out = options.out
+    given = {"MESH_VERSION": version(), **dict(pair.partition("=")[::2] for pair in options.build_arg)}
     if os.geteuid():
         sys.exit("make image needs root, as the image's files have owners; `podman build` makes the same without")
     os.environ.setdefault("SOURCE_DATE_EPOCH", str(committed_at()))
@@ -185,7 +191,7 @@ def main() -> None:
             if time.time() - old.stat().st_mtime > KEPT_S:
                 shutil.rmtree(old) if old.is_dir() else old.unlink()
         with tempfile.TemporaryDirectory(prefix="build-", dir=KEPT) as work:
-            build((ROOT / "packaging/Containerfile").read_text(), Path(work), out)
+            build((ROOT / "packaging/Containerfile").read_text(), Path(work), out, given)
     print(f"{out}: {NAME}, {out.stat().st_size / 1e6:.1f} MB")
 
 
