@@ -2,7 +2,8 @@
 
 Without an image, only the control plane runs.
 Everything, the command too, is in network, process, mount and cgroup namespaces of its own, and ends with this program.
-Needs root, Kubernetes' own programs in $K8S_BIN (conda-forge: `make k8s` installs them) and what Debian calls PACKAGES.
+The node cannot change the host's sysctls or folders, and this program fails if they differ afterwards.
+It needs root, and the programs of `.ci/install system kubernetes`.
 """
 
 import json
@@ -11,23 +12,44 @@ import runpy
 import shutil
 import signal
 import ssl
+import stat
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
-PACKAGES = "containerd runc containernetworking-plugins iptables nftables conntrack busybox-static iproute2 openssl"
-PROGRAMS = "etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy coredns kubectl"
-DEBIANS = "containerd ctr runc nft conntrack busybox ip openssl unshare"
+INSTALLED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "mesh-k8s")  # by `.ci/install kubernetes`
+PATH = os.pathsep.join([str(INSTALLED / "bin"), os.environ["PATH"], "/usr/sbin", "/sbin"])
+PROGRAMS = """etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy coredns kubectl helm
+containerd ctr runc nft conntrack busybox ip openssl unshare"""
+# Set only for the command: the path of the first image, or "" if only the control plane runs.
+IMAGE_VARIABLE = "MESH_K8S_IMAGE"
 NODE = "10.99.0.1"
 LEASH = ["setpriv", "--pdeathsig", "KILL"]  # ends a child when this program dies, however it does
 READY_S = 240.0  # a busy machine needs a minute
 CNI_PROGRAMS, CNI_CONFIG = Path("/var/lib/cni/bin"), Path("/var/lib/cni/net.d")  # on the node's own file system
 CGROUPS = Path("/sys/fs/cgroup")
 SHARES = 6  # of the processor, beside an ordinary process's one: in here are more than twenty
+# No namespace covers these sysctls. Kubelet sets each one that does not have this value.
+KUBELET_SYSCTLS = {
+    "kernel/keys/root_maxbytes": 25000000,
+    "kernel/keys/root_maxkeys": 1000000,
+    "kernel/panic": 10,
+    "kernel/panic_on_oops": 1,
+    "vm/overcommit_memory": 1,
+    "vm/panic_on_oom": 0,
+}
+OVERLAID = ("/etc", "/opt", "/usr/libexec", "/var/lib")  # the node's writes to these go to its work folder
+# What must be the same on the host after a run. The kernel changes VOLATILE_SYSCTLS by itself.
+HOST_SYSCTLS = ("fs", "kernel", "net/netfilter", "vm")
+VOLATILE_SYSCTLS = ("ns_last_pid", "perf_event_max_sample_rate", "stat_refresh", "tainted")
+HOST_FOLDERS = """/etc/cni /opt/cni /opt/containerd /run/containerd /run/mesh-cni /usr/libexec/kubernetes /var/lib/cni
+/var/lib/containerd /var/lib/kubelet /var/log/containers /var/log/pods ~/.kube"""
 
 
 def main() -> int:
@@ -36,37 +58,57 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # what was begun is cleared away
     inside = os.environ.pop("MESH_K8S_WORK", None)
     if not inside:
+        os.environ["PATH"] = PATH
         check_host()
-        with tempfile.TemporaryDirectory(prefix="mesh-k8s-", ignore_cleanup_errors=True) as work:
+        with host_unchanged(), tempfile.TemporaryDirectory(prefix="mesh-k8s-", ignore_cleanup_errors=True) as work:
             return in_namespaces(Path(work))
     cluster = Cluster(Path(inside))
     began = time.monotonic()
     config = cluster.start(images)
     print(f"Kubernetes is ready after {time.monotonic() - began:.0f} s", file=sys.stderr, flush=True)
-    path = os.pathsep.join([os.environ["PATH"], os.environ.get("K8S_BIN", "")]).rstrip(os.pathsep)
-    return subprocess.run(command, env={**os.environ, "KUBECONFIG": str(config), "PATH": path}).returncode
+    variables = {
+        IMAGE_VARIABLE: str(Path(images[0]).resolve()) if images else "",
+        "KUBECONFIG": str(config),
+        "KUBECACHEDIR": f"{inside}/kubectl",
+        **{f"HELM_{kind}_HOME": f"{inside}/helm" for kind in ("CACHE", "CONFIG", "DATA")},
+    }
+    return subprocess.run(command, env={**os.environ, **variables}).returncode
 
 
 def check_host() -> None:
-    """Says what is missing, all at once."""
+    """Exit if the host lacks something that the node needs."""
     if os.geteuid():
         sys.exit("pods need root: the node makes network namespaces and cgroups")
-    if missing := [name for name in PROGRAMS.split() if not program(name)]:
-        sys.exit(
-            f"pods need {', '.join(missing)} in $K8S_BIN: `make k8s` installs them with micromamba, from conda-forge"
-        )
-    if missing := [name for name in DEBIANS.split() if not program(name)]:
-        sys.exit(f"pods need {', '.join(missing)} (Debian: apt install {PACKAGES})")
+    if missing := [name for name in PROGRAMS.split() if not shutil.which(name)]:
+        sys.exit(f"pods need {', '.join(missing)}: run `.ci/install system kubernetes`")
     if "overlay" not in Path("/proc/filesystems").read_text():
         subprocess.run(["modprobe", "overlay"], capture_output=True)
         if "overlay" not in Path("/proc/filesystems").read_text():
             sys.exit("pods need overlayfs, which this kernel lacks")
 
 
-def program(name: str) -> str | None:
-    return shutil.which(
-        name, path=os.pathsep.join([os.environ.get("K8S_BIN", ""), os.environ["PATH"], "/usr/sbin", "/sbin"])
-    )
+def host_state() -> dict[str, object]:
+    """Return the values of the host-wide sysctls, and the entries of the folders that Kubernetes writes to."""
+    state: dict[str, object] = {}
+    for group in HOST_SYSCTLS:
+        for file in Path("/proc/sys", group).rglob("*"):
+            with suppress(OSError):  # a folder, or write-only
+                if file.stat().st_mode & stat.S_IWUSR and file.name not in VOLATILE_SYSCTLS:
+                    state[str(file)] = file.read_text().strip()
+    for name in HOST_FOLDERS.split():
+        folder = Path(name).expanduser()
+        state[name] = sorted(os.listdir(folder)) if folder.is_dir() else None
+    return state
+
+
+@contextmanager
+def host_unchanged() -> Iterator[None]:
+    """Exit with an error if `host_state` differs after the block. Sysctls of newly loaded modules do not count."""
+    before = host_state()
+    yield
+    after = host_state()
+    if changes := [f"{name}: {old} -> {after.get(name)}" for name, old in before.items() if after.get(name) != old]:
+        sys.exit("\n  ".join(["the host changed while the node ran:", *changes]))
 
 
 # Cgroups: the pods' are made below one of this program's own.
@@ -145,11 +187,37 @@ def remove_group(group: Path) -> None:
                 time.sleep(0.1)
 
 
-def set_up_host() -> None:
-    """Mounts and network of the node, in its namespaces."""
-    steps = f"""mount --make-rprivate /
+def run_steps(steps: str) -> None:
+    for step in steps.splitlines():
+        done = subprocess.run(step.split(), capture_output=True, text=True)
+        if done.returncode:
+            sys.exit(f"this machine cannot run pods: `{step}`: {done.stderr.strip()}")
+
+
+def shield_host(work: Path) -> None:
+    """Hide the host's folders behind overlays, and make its kernel settings read-only, in this mount namespace.
+
+    Only /proc/sys/net stays writable: in a new network namespace, the kernel rejects writes to its host-wide entries.
+    """
+    run_steps("""mount --make-rprivate /
 mount -t sysfs sysfs /sys
-mount -t tmpfs tmpfs /run
+mount -o remount,bind,ro /sys
+mount --bind /proc/sys /proc/sys
+mount --bind /proc/sys/net /proc/sys/net
+mount -o remount,bind,ro /proc/sys""")
+    for name, value in KUBELET_SYSCTLS.items():
+        stand_in = work / name.replace("/", ".")
+        stand_in.write_text(f"{value}\n")
+        run_steps(f"mount --bind {stand_in} /proc/sys/{name}")
+    for folder in OVERLAID:
+        upper, scratch = (f"{work}/overlays{folder}/{name}" for name in ("upper", "work"))
+        run_steps(f"""mkdir -p {upper} {scratch}
+mount -t overlay -o lowerdir={folder},upperdir={upper},workdir={scratch} overlay {folder}""")
+
+
+def set_up_node() -> None:
+    """Create the node's mounts and network, in its namespaces."""
+    steps = f"""mount -t tmpfs tmpfs /run
 mount --make-shared /run
 mount -t tmpfs tmpfs /var/log
 mkdir -p /var/lib/cni
@@ -169,10 +237,7 @@ sysctl -qw net.ipv4.ip_forward=1
             steps += f"mkdir {folder}\nmount -t cgroup -o {kind.replace('name=', 'none,name=')} cgroup {folder}\n"
     else:
         steps += "mount -t cgroup2 cgroup2 /sys/fs/cgroup\n"
-    for step in steps.splitlines():
-        done = subprocess.run(step.split(), capture_output=True, text=True)
-        if done.returncode:
-            sys.exit(f"this machine cannot run pods: `{step}`: {done.stderr.strip()}")
+    run_steps(steps)
     if not any(kinds):
         enable_controllers(CGROUPS)
 
@@ -186,7 +251,8 @@ class Cluster:
 
     def start(self, images: list[str]) -> Path:
         """Returns the kubeconfig once the node is ready."""
-        set_up_host()
+        shield_host(self._work)
+        set_up_node()
         self._make_certificates()
         config = self._start_control_plane()
         if images:
@@ -195,7 +261,7 @@ class Cluster:
 
     def _run(self, name: str, *flags: str) -> None:
         with (self._work / f"{name}.log").open("wb") as log:
-            command = [*LEASH, program(name), *flags]
+            command = [*LEASH, name, *flags]
             self._processes[name] = subprocess.Popen(
                 command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, cwd=self._work, start_new_session=True
             )
@@ -299,7 +365,9 @@ current-context: x
         (work / "containerd.toml").write_text(f"""version = 2
 root = "{work}/containerd"
 state = "/run/containerd"
-disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.zfs"]
+disabled_plugins = [
+  "io.containerd.snapshotter.v1.aufs", "io.containerd.snapshotter.v1.btrfs", "io.containerd.snapshotter.v1.zfs"
+]
 [grpc]
 address = "/run/containerd/containerd.sock"
 [{cri}]
@@ -328,6 +396,8 @@ authorization: {{mode: AlwaysAllow}}
 evictionHard:
   {{memory.available: 50Mi, nodefs.available: 1%, imagefs.available: 1%, nodefs.inodesFree: 1%, imagefs.inodesFree: 1%}}
 imageGCHighThresholdPercent: 100
+featureGates: {{KubeletCrashLoopBackOffMax: true}}
+crashLoopBackOff: {{maxContainerRestartPeriod: 5s}}  # by default, each kill by a test doubles it, up to five minutes
 resolvConf: ""
 clusterDomain: cluster.local
 clusterDNS: [{NODE}]
@@ -365,7 +435,7 @@ clusterDNS: [{NODE}]
 def pause_image(work: Path) -> Path:
     """What holds a pod's namespaces: Debian's static busybox, asleep."""
     archive = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "packaging/image_archive.py")))
-    layer = archive.pack([(Path(str(program("busybox"))), "busybox")], latest=0)
+    layer = archive.pack([(Path(shutil.which("busybox")), "busybox")], latest=0)
     config = {"Entrypoint": ["/busybox", "sleep", "999999999"]}
     archive.write(work / "pause.tar", "localhost/pause:1", config, [layer])
     return work / "pause.tar"
