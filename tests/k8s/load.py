@@ -1,5 +1,5 @@
 """What runs in the pod of `web` while others are replaced, until its input ends: calls of `api` or writes
-of keys, so many a second. Prints what became of them as JSON.   load.py calls|writes PER_SECOND TOKEN
+of keys, so many a second. Prints `started`, and at the end the results as JSON.   load.py calls|writes PER_SECOND TOKEN
 """
 
 import http.client
@@ -36,6 +36,8 @@ def calls(over, pause_s):
             failed.append((round(at - began, 1), repr(error)))
         slowest[0] = max(slowest[0], time.time() - at)
 
+    call()
+    print("started", flush=True)
     while not over.wait(max(0.0, began + len(threads) * pause_s - time.time())):
         threads.append(threading.Thread(target=call))
         threads[-1].start()
@@ -56,6 +58,8 @@ def writes(over, pause_s):
         except (OSError, http.client.HTTPException):
             written = False
         if written:
+            if not acknowledged:
+                print("started", flush=True)
             gap_s = max(gap_s, time.time() - last)
             last = time.time()
             acknowledged.append(key)

@@ -1,4 +1,4 @@
-"""Helpers for the trials that run inside `node.py`: kubectl, the installed chart, and small test applications."""
+"""Helpers for the tests that run inside `node.py`: kubectl, the installed chart, and small test applications."""
 
 import json
 import os
@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.k8s.node import CNI_CONFIG, CNI_PROGRAMS, IMAGE_VARIABLE
+
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "charts/mesh"
 IMAGE_NAME = "localhost/mesh:dev"
 SYSTEM = "mesh-system"
-# How long something may take on a busy machine with two cores before it counts as hung. No trial asserts speed.
+# How long something may take on a busy machine with two cores before it counts as hung. No test asserts speed.
 PATIENCE_S = 300
 # The security context that the `restricted` Pod Security Standard requires of a container.
 RESTRICTED = {
@@ -25,6 +27,7 @@ RESTRICTED = {
 
 def run(*command, given=None, fails=False):
     """Run a program and return its output. With `fails`, an error status is allowed, and stderr is included."""
+    assert IMAGE_VARIABLE in os.environ, "run this inside tests/k8s/node.py: KUBECONFIG may name a real cluster"
     done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=2 * PATIENCE_S)
     if done.returncode and not fails:
         pytest.fail(f"{' '.join(map(str, command))[:200]}:\n{done.stdout}{done.stderr}")
@@ -104,7 +107,7 @@ def install_chart(*values):
     """Install or upgrade the chart with one server and one controller, and wait for it. `values` are `KEY=VALUE`."""
     if not get("persistentvolumeclaims", f"--namespace={SYSTEM}")["items"]:
         provide_volumes(1)
-    folders = ("node.cniBinDir=/var/lib/cni/bin", "node.cniConfDir=/var/lib/cni/net.d")  # those of node.py
+    folders = (f"node.cniBinDir={CNI_PROGRAMS}", f"node.cniConfDir={CNI_CONFIG}")
     settings = (f"--set={value}" for value in ("server.replicas=1", "controller.replicas=1", *folders, *values))
     run("helm", "upgrade", "--install", "mesh", CHART, f"--namespace={SYSTEM}", "--create-namespace", *settings)
     rolled_out(SYSTEM, *kubectl("get", "statefulsets,deployments,daemonsets", "-n", SYSTEM, "--output=name").split())

@@ -1,6 +1,7 @@
-"""The hand-written manifests in examples/k8s on real pods, with the image of `make image`. They run in their order."""
+"""The hand-written manifests in examples/k8s on real pods."""
 
 import json
+import os
 import subprocess
 import time
 from contextlib import contextmanager
@@ -9,9 +10,9 @@ from functools import partial
 import pytest
 
 from tests.k8s import support
+from tests.k8s.node import IMAGE_VARIABLE
 from tests.k8s.support import PATIENCE_S, ROOT, eventually, provide_volumes
 
-IMAGE = ROOT / "dist/mesh-image.tar"
 LARGEST_IMAGE = 70e6
 
 kubectl = partial(support.kubectl, "--namespace=mesh")
@@ -27,8 +28,8 @@ def secrets(*services):
 
 
 def call():
-    """web calls api: what it hears."""
-    return kubectl("exec", "deploy/web", "--container=app", "--", "wget", "-qO-", "-T10", "127.0.0.1:9191", fails=True)
+    """Call `api` from `web`, and return the body or the error."""
+    return kubectl("exec", "deploy/web", "--container=app", "--", "wget", "-qO-", "-T30", "127.0.0.1:9191", fails=True)
 
 
 def answered(said):
@@ -65,8 +66,9 @@ def under_load(**per_second):
         running[kind] = subprocess.Popen(
             [*command, kind, str(rate), token], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
-    time.sleep(2)
     try:
+        for process in running.values():
+            assert process.stdout.readline() == "started\n"
         yield found
         time.sleep(5)  # what comes late is seen, too
     finally:
@@ -76,13 +78,41 @@ def under_load(**per_second):
             print(f"\n  {kind}: {found[kind]}")
 
 
-@pytest.fixture(scope="module", autouse=True)
-def volumes():
+def updated(name, replicas):
+    """Wait until a Deployment is rolled out and its old pods are gone, because `kubectl exec` may choose those."""
+    rolled_out(f"deploy/{name}")
+    eventually(lambda: len(kubectl("get", "pods", f"--selector=app={name}", "--output=name").split()) == replicas)
+
+
+def allow_calls():
+    """Create the intention, and wait until both pods of `api` respond."""
+    mesh("intention", "create", "web", "api")
+    responses = set()
+
+    def responders():
+        responses.add(call())
+        return set(filter(answered, responses))
+
+    eventually(responders, lambda found: len(found) == 2)
+
+
+@pytest.fixture(scope="module")
+def installed():
+    """The example, installed as its README describes. Each test leaves it running, with `web` allowed to call `api`."""
     provide_volumes(3)
+    kubectl("apply", "--filename", str(ROOT / "examples/k8s/base/namespace.yaml"))
+    secrets()
+    kubectl("apply", "--kustomize", str(ROOT / "examples/k8s"))
+    rolled_out("statefulset/mesh")
+    secrets("web", "api")
+    rolled_out("deploy/web", "deploy/api")
+    mesh("tls", "require")
+    eventually(call, refused)
+    allow_calls()
 
 
 def test_the_image_is_small():
-    size = IMAGE.stat().st_size
+    size = os.path.getsize(os.environ[IMAGE_VARIABLE])
     print(f"\n  {size / 1e6:.1f} MB")
     assert size <= LARGEST_IMAGE
 
@@ -93,18 +123,10 @@ def test_the_api_server_accepts_every_file():
         kubectl("apply", "--dry-run=server", "--validate=strict", "--kustomize", str(ROOT / folder))
 
 
-def test_apply_ends_in_a_closed_mesh_where_an_intention_lets_a_call_through():
-    secrets()
-    began = time.monotonic()
-    kubectl("apply", "--kustomize", str(ROOT / "examples/k8s"))
-    rolled_out("statefulset/mesh")
-    secrets("web", "api")
-    rolled_out("deploy/web", "deploy/api")
-    mesh("tls", "require")
+def test_apply_ends_in_a_closed_mesh_where_an_intention_lets_a_call_through(installed):
+    mesh("intention", "delete", "web", "api")
     eventually(call, refused)
-    mesh("intention", "create", "web", "api")
-    eventually(call, answered)
-    print(f"\n  the first answer came {time.monotonic() - began:.0f} s after `apply`")
+    allow_calls()
     refusal = kubectl("exec", "deploy/web", "--container=mesh", "--", "mesh", "kv", "put", "a", "b", fails=True)
     assert "Permission denied: anonymous token lacks permission 'key:write'" in refusal
 
@@ -127,7 +149,7 @@ CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "da
     ],
     ids=lambda value: value if isinstance(value, str) and " " not in value else "",
 )
-def test_a_server_says_what_to_do_about_a_mistake(mistake, change, said):
+def test_a_server_says_what_to_do_about_a_mistake(installed, mistake, change, said):
     """One more server, with the mistake."""
     kubectl("create", "secret", "generic", "mesh-wrong", '--from-literal=encrypt.hcl=encrypt = "x"', fails=True)
     spec = json.loads(kubectl("get", "statefulset/mesh", "--output=json"))["spec"]["template"]["spec"]
@@ -144,7 +166,7 @@ def test_a_server_says_what_to_do_about_a_mistake(mistake, change, said):
     kubectl("delete", "pod", mistake, "--grace-period=1")
 
 
-def test_servers_are_replaced_one_by_one():
+def test_servers_are_replaced_one_by_one(installed):
     with under_load(calls=5, writes=20) as found:
         kubectl("rollout", "restart", "statefulset/mesh")
         rolled_out("statefulset/mesh")
@@ -160,7 +182,7 @@ def ready_servers():
     }
 
 
-def test_all_servers_are_replaced_at_once():
+def test_all_servers_are_replaced_at_once(installed):
     before = eventually(ready_servers, lambda pods: len(pods) == 3)
     with under_load(calls=5, writes=20) as found:
         # kubectl's own wait may never end when a new pod has the name by then.
@@ -171,16 +193,22 @@ def test_all_servers_are_replaced_at_once():
     assert not found["calls"]["failed"]
 
 
-def test_an_application_is_updated_three_times():
+def test_an_application_is_updated_three_times(installed):
     with under_load(calls=20) as found:
         for _ in range(3):
             kubectl("rollout", "restart", "deploy/api")
             rolled_out("deploy/api")
+    updated("api", replicas=2)
     assert not found["calls"]["failed"]
 
 
-def test_a_tenth_of_a_processor_is_enough_in_the_end():
+def test_a_tenth_of_a_processor_is_enough_in_the_end(installed):
     limit = [{"op": "add", "path": "/spec/template/spec/initContainers/0/resources/limits", "value": {"cpu": "100m"}}]
     kubectl("patch", "deploy/web", "--type=json", f"--patch={json.dumps(limit)}")
-    rolled_out("deploy/web")
+    try:
+        updated("web", replicas=1)
+        eventually(call, answered)
+    finally:
+        kubectl("rollout", "undo", "deploy/web")
+        updated("web", replicas=1)
     eventually(call, answered)

@@ -11,13 +11,13 @@ def permissions():
 
 @pytest.fixture(scope="module")
 def plane(tmp_path_factory):
-    """A Mesh server for one file of trials. `with plane.controller(): ...` runs a controller."""
+    """A Mesh server for one file of tests. `with plane.controller(): ...` runs a controller."""
     with control_plane(tmp_path_factory.mktemp("plane")) as started:
         yield started
 
 
 @pytest.fixture(scope="module")
 def controller(plane):
-    """A controller with the default settings. A file of trials that uses it cannot start another leader."""
+    """A controller with the default settings. A file of tests that uses it cannot start another leader."""
     with plane.controller() as started:
         yield started

@@ -1,13 +1,11 @@
-"""Helpers for the trials of custom resources. `make k8s` downloads the definitions of Istio and the Gateway API."""
-
-import os
-from pathlib import Path
+"""Helpers for the tests of custom resources, with the definitions that `.ci/install kubernetes` downloads."""
 
 import yaml
 
+from tests.k8s.node import INSTALLED
 from tests.k8s.support import CHART, PATIENCE_S, apply, eventually, get, kubectl
 
-DOWNLOADS = Path(os.environ["K8S_BIN"]).parent / "crds"
+DOWNLOADS = INSTALLED / "crds"
 GATEWAY_API = sorted((DOWNLOADS / "gateway-api/config/crd/standard").glob("*.yaml"))
 ISTIO = [DOWNLOADS / "istio/kubernetes/customresourcedefinitions.gen.yaml"]
 CONSUL = [CHART / "crds/consul.yaml"]
@@ -18,7 +16,7 @@ def define(files, *plurals):
     """Install some of the CustomResourceDefinitions in these files, and wait until they are served."""
     documents = (one for file in files for one in yaml.load_all(file.read_text(), yaml.CSafeLoader) if one)
     wanted = [one for one in documents if one["spec"].get("names", {}).get("plural") in plurals]
-    assert len(wanted) == len(plurals), f"{DOWNLOADS} lacks a definition: run `make k8s`"
+    assert len(wanted) == len(plurals), f"{DOWNLOADS} lacks a definition: run `.ci/install kubernetes`"
     kubectl("apply", "--server-side", "--filename=-", given=yaml.dump_all(wanted, Dumper=yaml.CSafeDumper))
     names = [f"customresourcedefinition/{one['metadata']['name']}" for one in wanted]
     eventually(

@@ -39,7 +39,7 @@ class Controller:
             )
 
     def stop(self):
-        """Stop the process, which releases its Lease. Its log appears in the report of a failed trial."""
+        """Stop the process, which releases its Lease. Its log appears in the report of a failed test."""
         self.process.terminate()
         self.process.wait(PATIENCE_S)
         print(self.log.read_text())

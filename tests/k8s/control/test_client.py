@@ -83,7 +83,7 @@ async def test_an_informer_keeps_its_objects_during_an_outage_and_catches_up(
     label, changes = uuid.uuid4().hex, []
 
     async def create(name):
-        metadata = {"name": f"{label}-{name}", "labels": {"trial": label}, "annotations": {"copy": "secret"}}
+        metadata = {"name": f"{label}-{name}", "labels": {"test": label}, "annotations": {"copy": "secret"}}
         return await admin.create(CONFIG_MAP, "default", {"metadata": metadata})
 
     def note(before, after):
@@ -92,7 +92,7 @@ async def test_an_informer_keeps_its_objects_during_an_outage_and_catches_up(
     for name in "abc":
         await create(name)
     async with linked_client(nursery, tmp_path / "config") as (link, client), trio.open_nursery() as tasks:
-        cache = Informer(client, CONFIG_MAP, Object, {"labelSelector": f"trial={label}"}, only_names=True)
+        cache = Informer(client, CONFIG_MAP, Object, {"labelSelector": f"test={label}"}, only_names=True)
         tasks.start_soon(cache.run)
         with cache.listening(note):
             await until(cache.synced.is_set)

@@ -75,6 +75,8 @@ def definitions():
 
 
 def test_a_gateway_and_its_route_get_their_status_and_those_of_others_are_left_alone(plane):
+    """The controller also notices a kind that is defined after its start."""
+    kubectl("delete", "crd", "httproutes.gateway.networking.k8s.io", "--ignore-not-found")
     with plane.controller() as controller:
         eventually(lambda: "now the leader" in controller.log.read_text())
         define(GATEWAY_API, "gatewayclasses", "gateways", "httproutes")

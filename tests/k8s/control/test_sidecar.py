@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from tests.k8s.control.test_enrollment import (
+from tests.k8s.control.enrollment import (
     api,
     create_pod,
     create_service,

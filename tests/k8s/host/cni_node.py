@@ -1,6 +1,6 @@
 """A node made of network namespaces, with the real CNI plugin, `mesh k8s cni` and `CniClient`.
 
-The trials play the container runtime, and hold the proxy's sockets themselves to see where connections arrive.
+The tests play the container runtime, and hold the proxy's sockets themselves to see where connections arrive.
 """
 
 import json
@@ -277,7 +277,7 @@ class Daemon:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
                 sock.bind(("::", port))
             sock.listen()
-            with sock:  # a trial may be waiting on the earlier socket, so that keeps its number
+            with sock:  # a test may be waiting on the earlier socket, so that keeps its number
                 if former := self.listeners.get((pod.uid, port)):
                     os.dup2(sock.fileno(), former.fileno(), inheritable=False)
                 else:

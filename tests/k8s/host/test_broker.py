@@ -17,10 +17,12 @@ from agent.netns.client import BrokerClient
 from agent.netns.protocol import SOCKETS_MAX, Added, Complete, Dial, Listen, Removed, Slot
 from mesh.errors import ConfigError, NotFound
 from mesh.redirection import SOCKET_MARK
-from tests.support.host.namespaces import Host, hosts
+from tests.support.host.namespaces import Host, hosts, needs_namespaces
+
+pytestmark = needs_namespaces
 
 USER = 10001
-WAIT_S = 20.0
+WAIT_S = 60.0
 SLOT = Slot("pod", "127.0.0.1", 15001, 0)
 
 

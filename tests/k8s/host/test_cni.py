@@ -18,6 +18,9 @@ from mesh.kubernetes.settings import SIDECAR_UID, Exclusions
 from mesh.kubernetes.workload import WorkloadPort, WorkloadService
 from mesh.redirection import SOCKET_MARK
 from tests.k8s.host.cni_node import API, PATIENCE_S, PRIMARY, RESULT, Node, build_plugin, call_plugin, until
+from tests.support.host.needs import needs
+
+pytestmark = needs("gcc", "ip", "nft", as_root=True)
 
 OTHER_USER = 1000
 
@@ -35,7 +38,7 @@ def node(tmp_path_factory, plugin):
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory, plugin):
-    """A node with Mesh, for the trials that stop nothing."""
+    """A node with Mesh, for the tests that stop nothing."""
     with closing(Node(tmp_path_factory.mktemp("n"), plugin)) as node:
         yield node, node.daemon().start_agent()
 

@@ -18,8 +18,10 @@ from mesh.kubernetes.settings import Exclusions
 from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, Workload, WorkloadPort, WorkloadService
 from tests.support.agents.brokers import BrokerProcess, UnprivilegedAgent
 from tests.support.agents.processes import wait_until
-from tests.support.host.namespaces import Host, hosts
+from tests.support.host.namespaces import Host, hosts, needs_namespaces
 from tests.support.peers.socket_peers import Application, Peer, get
+
+pytestmark = needs_namespaces
 
 PORT, PROXY_PORT, UPSTREAM_PORT = 8080, 20000, 9191  # the same in every pod
 WAIT_S = 60.0
@@ -89,6 +91,7 @@ class World:
             self.node.broker.add(name, pod.namespace)
             self.node.register(name, pod)
         self.node.wait(self.is_served)
+        assert "ERROR" not in self.node.agent.log.read_text()
 
     def serve(self, host: Host, address: str, name: str) -> None:
         with host.entered():
@@ -158,10 +161,10 @@ def steady_calls(world: World) -> Iterator[list[tuple[int, bytes]]]:
         thread.join()
 
 
-@pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+@contextlib.contextmanager
+def running_world(folder: Path) -> Iterator[World]:
     with hosts(5) as made, made[-1].entered():
-        built = World(tmp_path_factory.mktemp("netns"), made)
+        built = World(folder, made)
         try:
             built.start()
             yield built
@@ -169,14 +172,28 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             built.close()
 
 
+@pytest.fixture(scope="module")
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    with running_world(tmp_path_factory.mktemp("netns")) as built:
+        yield built
+
+
+@pytest.fixture
+def own_world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    """A world for a test that ends the agent or the broker."""
+    with running_world(tmp_path_factory.mktemp("netns")) as built:
+        yield built
+
+
 def test_pods_use_the_same_ports_and_call_each_other_with_mtls(world: World) -> None:
+    logged = len(world.node.agent.log.read_text())
     (instance,) = json.loads(world.node.agent.get("/v1/health/connect/api"))
     virtual = instance["Service"]["TaggedAddresses"]["consul-virtual"]["Address"]
     world.node.wait(lambda: ask(world.web, virtual, 80) == (200, b"api"))
     assert ask(world.outside, world.api.address, PORT)[0] == 0
     shown = CliRunner().invoke(cli, ["proxy-config", "listeners", f"-http-addr={world.node.agent.url}"])
     assert f"127.0.0.1:{OUTBOUND_PORT} (netns api)" in shown.output
-    assert "ERROR" not in world.node.agent.log.read_text()
+    assert "ERROR" not in world.node.agent.log.read_text()[logged:]
 
 
 def test_connections_leave_the_mesh_from_the_address_of_the_pod(world: World) -> None:
@@ -271,23 +288,34 @@ def test_a_sidecar_waits_for_its_namespace_and_releases_it(world: World) -> None
     assert world.is_served()
 
 
-def test_connections_wait_for_a_broker_that_restarts(world: World) -> None:
+@contextlib.contextmanager
+def broker_down(world: World) -> Iterator[None]:
+    """Kill the broker, and start another one after the block."""
     former = world.node.broker
     broker = world.node.broker = BrokerProcess(former.path, former.handover)
     with world.node.host.entered():
         broker.load()
+    former.kill()
+    yield
+    for name, pod in world.pods.items():
+        broker.add(name, pod.namespace)
+
+
+def test_connections_wait_for_a_broker_that_restarts(own_world: World) -> None:
+    world = own_world
     with steady_calls(world) as results, contextlib.ExitStack() as stack:
-        former.kill()
-        socks = [stack.enter_context(world.web.connect(world.outside.address, PORT)) for _ in range(200)]
-        for name, pod in world.pods.items():
-            broker.add(name, pod.namespace)
+        with broker_down(world):
+            socks = [stack.enter_context(world.web.connect(world.outside.address, PORT)) for _ in range(200)]
         assert {get("", 0, peer=Peer(sock)) for sock in socks} == {(200, b"outside")}
     assert set(results) == {(200, b"api")}
 
 
-def test_connections_wait_in_the_backlog_while_the_agent_and_its_workers_restart(world: World) -> None:
+def test_connections_wait_in_the_backlog_while_the_agent_and_its_workers_restart(own_world: World) -> None:
     """The listening sockets are those that the agent has passed to the restarted broker."""
-    agent = world.node.agent
+    world, agent = own_world, own_world.node.agent
+    world.node.wait(lambda: all(len(world.node.listeners(name)) == 8 for name in world.pods))
+    with broker_down(world):
+        pass
     world.node.wait(lambda: held_sockets(world.node.broker) >= 16)  # two pods, four listeners, two workers
     agent.kill()
     agent.kill_workers()
@@ -311,9 +339,8 @@ def held_sockets(broker: BrokerProcess) -> int:
     return count
 
 
-def test_a_new_node_takes_over_without_a_failed_request(world: World) -> None:
-    """This test ends the first node."""
-    old, new = world.node, world.successor
+def test_a_new_node_takes_over_without_a_failed_request(own_world: World) -> None:
+    world, old, new = own_world, own_world.node, own_world.successor
     with steady_calls(world) as results:
         new.start()
         assert new.broker.names() == ["api", "web"]

@@ -20,7 +20,7 @@ import trio
 from agent.kubernetes.client import open_kube_client
 from mesh.kubernetes.kinds import ENDPOINT_SLICE, SERVICE, Key
 from tests.k8s.control.plane import control_plane, install_permissions
-from tests.k8s.control.test_sync import endpoints, namespace, service
+from tests.k8s.control.services import endpoints, namespace, service
 from tests.k8s.support import PATIENCE_S, run
 from tests.support.agents.processes import wait_until
 

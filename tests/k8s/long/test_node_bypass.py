@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
+from tests.k8s.pods.cni import CONFIG, events, nft
 from tests.k8s.pods.node_agent import container_pid, node_pod
 from tests.k8s.pods.shop import Shop, container, idle_pod, is_ready
-from tests.k8s.pods.test_cni import CONFIG, events, nft
 from tests.k8s.pods.traffic import is_served
 from tests.k8s.support import SYSTEM, apply, eventually, get, install_chart
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.k8s.pods.cni import events, nft
 from tests.k8s.pods.node_agent import container_pid, container_status, descendants, node_pod, upgrade_node_agent
 from tests.k8s.pods.shop import Shop, idle_pod
-from tests.k8s.pods.test_cni import events, nft
 from tests.k8s.pods.traffic import catalog_pods, is_served
 from tests.k8s.support import SYSTEM, apply, eventually, get, install_chart, kubectl, mesh, rolled_out, run
 
@@ -46,7 +46,7 @@ def test_pods_return_to_the_mesh_after_both_containers_restart_without_the_api_s
 
 
 def test_pods_start_and_the_node_agent_is_replaced_after_its_token_has_rotated(shop):
-    """Kubelet rotates a token after eight minutes at the earliest, so this trial writes the new one itself."""
+    """Kubelet rotates a token after eight minutes at the earliest, so this test writes the new one itself."""
     metadata = node_pod()["metadata"]
     volumes = Path(os.environ["KUBECONFIG"]).parent / "kubelet/pods" / metadata["uid"] / "volumes"
     bound = ("--bound-object-kind=Pod", f"--bound-object-name={metadata['name']}", "--duration=2h")
@@ -67,7 +67,7 @@ def test_a_node_agent_that_dies_with_its_pod_leaves_the_catalog_and_the_member_l
     os.kill(agent, signal.SIGKILL)
     eventually(lambda: mesh("members"), lambda members: name not in members)
     eventually(shop.call, is_served)
-    assert catalog_pods(f"web_{shop.name}") == ["web"]
+    eventually(lambda: catalog_pods(f"web_{shop.name}"), lambda pods: pods == ["web"])
 
 
 def test_no_pod_starts_unprotected_after_a_reboot(shop):

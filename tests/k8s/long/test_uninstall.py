@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.k8s.pods.cni import CONFIG, nft
 from tests.k8s.pods.shop import create_namespace, idle_pod, is_ready
-from tests.k8s.pods.test_cni import CONFIG, nft
 from tests.k8s.support import SYSTEM, apply, eventually, get, install_chart, kubectl, run
 
 NAMESPACE = "uninstalled"

@@ -1,4 +1,4 @@
-"""The application of the trials. It responds with its pod, its version and its caller, and stops like a real one."""
+"""The application of the tests. It responds with its pod, its version and its caller, and stops like a real one."""
 
 import json
 import os

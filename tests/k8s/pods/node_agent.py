@@ -24,10 +24,15 @@ def container_status(pod, name):
 
 
 def container_pid(pod, name):
-    """Return the ID of a container's first process."""
-    wanted = container_status(pod, name)["containerID"].removeprefix("containerd://")
-    rows = (line.split() for line in run("ctr", "--namespace=k8s.io", "tasks", "list").splitlines())
-    return next(int(row[1]) for row in rows if row[0] == wanted)
+    """Return the ID of a container's first process. The runtime reports it, because a pod's status may be stale."""
+    labels = f'labels."io.kubernetes.pod.uid"=="{pod["metadata"]["uid"]}",labels."io.kubernetes.container.name"=={name}'
+
+    def running():
+        wanted = run("ctr", "--namespace=k8s.io", "containers", "list", "--quiet", labels).split()
+        rows = (line.split() for line in run("ctr", "--namespace=k8s.io", "tasks", "list").splitlines())
+        return [int(pid) for container, pid, status in rows if container in wanted and status == "RUNNING"]
+
+    return eventually(running)[0]
 
 
 def descendants(pid):

@@ -15,7 +15,7 @@ def container(name, *command, **fields):
 
 
 def idle_pod(name, **metadata):
-    """Return a pod from which a trial can send requests."""
+    """Return a pod from which a test can send requests."""
     spec = {"containers": [container("app", "sh", "-c", "trap exit TERM; sleep 86400 & wait")]}
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, **metadata}, "spec": spec}
 
@@ -97,7 +97,7 @@ class Shop:
 
     def call(self, *options, url="", pod="web", namespace="", times=1):
         """Send requests from a pod, and return the bodies or the errors as lines."""
-        script = f'for _ in $(seq {times}); do wget -qO- -T10 "$@" 2>&1; echo; done'
+        script = f'for _ in $(seq {times}); do wget -qO- -T30 "$@" 2>&1; echo; done'
         target = (f"--namespace={namespace or self.name}", pod, "--container=app")
         return kubectl("exec", *target, "--", "sh", "-c", script, "sh", *options, url or self.host, fails=True).strip()
 

@@ -1,24 +1,12 @@
 """The CNI plugin on a real node. `tests/k8s/host/test_cni.py` has the cases that need no Kubernetes."""
 
 import json
-from pathlib import Path
 
+from tests.k8s.pods.cni import CONFIG, events, nft
 from tests.k8s.pods.shop import create_namespace, idle_pod, is_ready
-from tests.k8s.support import SYSTEM, apply, eventually, get, kubectl, run
+from tests.k8s.support import SYSTEM, apply, eventually, get, kubectl
 
 NAMESPACE = "late"
-CONFIG = Path("/var/lib/cni/net.d/10-bridge.conflist")
-
-
-def events(namespace, reason):
-    return get("events", f"--namespace={namespace}", f"--field-selector=reason={reason}")["items"]
-
-
-def nft(pod, *arguments):
-    """Run nft in a pod's network namespace."""
-    oldest = f"grep -ls {pod['metadata']['uid']} /proc/[0-9]*/cgroup | sort -V | head -1"  # later ones come and go
-    process = run("sh", "-c", oldest).rpartition("/")[0]
-    return run("nsenter", f"--net={process}/ns/net", "nft", *arguments)
 
 
 def test_a_running_pod_follows_its_namespaces_label_and_its_rules_are_restored():

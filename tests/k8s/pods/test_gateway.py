@@ -24,6 +24,10 @@ def pods():
     return {one["metadata"]["uid"] for one in SHOP.pods("mesh/gateway=edge")}
 
 
+def generation():
+    return get("deployment/edge", f"--namespace={SHOP.name}")["metadata"]["generation"]
+
+
 @pytest.fixture(scope="module")
 def address():
     define(GATEWAY_API, "gatewayclasses", "gateways", "httproutes")
@@ -41,16 +45,16 @@ def address():
         status = status_when(target, SHOP.name, lambda status: conditions(status)["Programmed"] is True)
     found = status["addresses"][0]["value"]
     eventually(lambda: version_at(f"http://{found}/"), lambda version: version == "v1")
+    assert generation() == 1
     yield found
     SHOP.remove()
 
 
 def test_a_new_listener_on_a_port_of_the_agent_is_served_by_the_same_pod(address):
-    before = pods()
+    before = pods(), generation()
     apply(gateway(listener(), listener("second", 15021), namespace=SHOP.name))
     eventually(lambda: version_at(f"http://{address}:15021/"), lambda version: version == "v1")
-    assert pods() == before
-    assert get("deployment/edge", f"--namespace={SHOP.name}")["metadata"]["generation"] == 1
+    assert (pods(), generation()) == before
 
 
 def test_no_request_fails_while_the_pods_are_replaced(address):

@@ -2,7 +2,7 @@
 
 from tests.k8s.pods.node_agent import container_status, kill_container, node_pod, node_pods, upgrade_node_agent
 from tests.k8s.pods.shop import idle_pod, is_ready
-from tests.k8s.pods.traffic import TrafficTrials, catalog_pods, is_served
+from tests.k8s.pods.traffic import TrafficTests, catalog_pods, is_served
 from tests.k8s.support import PATIENCE_S, apply, eventually, get, mesh, scale_controller
 
 # Calls until its input ends, and prints each identity that the application saw. Plaintext would have an empty one.
@@ -20,7 +20,7 @@ while not select.select([sys.stdin], [], [], 0.1)[0]:
 """
 
 
-class TestNodeMode(TrafficTrials):
+class TestNodeMode(TrafficTests):
     mode = "node"
 
     def test_no_request_fails_while_the_node_agent_is_upgraded(self, shop):
@@ -47,3 +47,4 @@ class TestNodeMode(TrafficTrials):
         finally:
             scale_controller(1)
         eventually(lambda: shop.call(pod="late"), is_served)
+        shop.kubectl("delete", "pod", "late")

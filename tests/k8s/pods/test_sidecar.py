@@ -5,7 +5,7 @@ import subprocess
 
 from tests.k8s.pods.node_agent import container_status, kill_container
 from tests.k8s.pods.shop import HERE, container, create_namespace, deployment, idle_pod, is_ready, service
-from tests.k8s.pods.traffic import TrafficTrials, is_denied, is_served
+from tests.k8s.pods.traffic import TrafficTests, is_denied, is_served
 from tests.k8s.support import PATIENCE_S, RESTRICTED, SYSTEM, apply, eventually, get, kubectl, mesh, scale_controller
 
 
@@ -17,7 +17,7 @@ def from_outside(url):
     return kubectl("exec", f"--namespace={SYSTEM}", "mesh-server-0", "--", "wget", "-qO-", "-T10", url, fails=True)
 
 
-class TestSidecarMode(TrafficTrials):
+class TestSidecarMode(TrafficTests):
     mode = "sidecar"
 
     def test_probes_pass_with_a_closed_port_and_the_sidecar_outlives_the_application(self, shop):
@@ -79,6 +79,7 @@ class TestSidecarMode(TrafficTrials):
             eventually(lambda: from_outside(shop.host), is_denied)  # the request is read, but it has no identity
         finally:
             mesh("delete", "-f", "-", given=policy)
+        eventually(lambda: from_outside(shop.host), lambda output: not is_denied(output))
 
     def test_an_application_with_the_proxys_user_is_rejected(self, shop):
         pod = idle_pod("same-user")

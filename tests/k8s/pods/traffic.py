@@ -1,4 +1,4 @@
-"""The trials that hold in both modes. A mode's file has a subclass of `TrafficTrials`."""
+"""The tests that hold in both modes. A mode's file has a subclass of `TrafficTests`."""
 
 import json
 
@@ -37,7 +37,7 @@ def catalog_pods(name):
     return sorted(row["ServiceMeta"]["pod-name"] for row in rows)
 
 
-class TrafficTrials:
+class TrafficTests:
     mode = ""
 
     @pytest.fixture(scope="class")
@@ -48,6 +48,7 @@ class TrafficTrials:
         yield shop
         shop.remove()
 
+    @pytest.mark.smoke
     def test_a_call_between_pods_carries_the_callers_identity(self, shop):
         assert json.loads(shop.call(url=f"api.{shop.name}"))["caller"] == f"web_{shop.name}"
 
@@ -75,6 +76,7 @@ class TrafficTrials:
             mesh("delete", "-f", "-", given=routes)
         eventually(lambda: shop.versions(10), lambda seen: seen == {"v1", "v2"})
 
+    @pytest.mark.smoke
     def test_a_policy_denies_a_namespace_whose_service_has_the_same_name(self, shop):
         other = f"{shop.name}-other"
         create_namespace(other, self.mode)
