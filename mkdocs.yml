@@ -1,5 +1,5 @@
 site_name: Mesh
-site_description: A service mesh for hosts, VMs and containers in one pip install
+site_description: A service mesh for hosts, VMs, containers and Kubernetes
 docs_dir: docs
 site_dir: .site
 use_directory_urls: false # the pages open from a folder, without a server

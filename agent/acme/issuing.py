@@ -42,7 +42,10 @@ STEP_S_MAX: Final = 120.0  # an order for 100 names takes 200 requests
 LOOK_S_MAX: Final = 60.0  # steps are due at Unix times, and that clock can jump
 COALESCE_S: Final = 0.1  # limits the work while resources change in a stream
 WRITE_RETRY_S: Final = 10.0
-NOT_INSTALLED: Final = "the leader lacks the Python package `acme`; run `pip install 'mesh[acme]'` on every server"
+NOT_INSTALLED: Final = (
+    "the leader lacks the Python package `acme`; install it into Mesh's environment on every server, "
+    "for example with `/opt/mesh/bin/pip install 'acme>=5'`"
+)
 
 _PREFIXES: Final = tuple(f"{kind}/" for kind in (*REQUEST_KINDS, ORDER))
 _THREADS: Final = trio.CapacityLimiter(8)
