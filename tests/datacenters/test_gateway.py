@@ -10,6 +10,8 @@ import pytest
 from mesh.model.peering import peering_server_name
 from mesh.proxyconfig.server_names import service_server_name
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.proxies import GATEWAY, WORKERS
+from tests.support.agents.proxy_fixtures import run_on
 from tests.support.gateways.gateway_agent import WAIT_S, Echo, GatewayMesh, gateway_mesh
 from tests.support.gateways.gateway_listeners import browser
 from tests.support.host.loopback import loopback_address
@@ -47,7 +49,7 @@ def register_caller(site: GatewayMesh) -> None:
 
 
 @pytest.fixture(scope="module")
-def sites(tmp_path_factory):
+def sites(tmp_path_factory, proxies):
     folder = tmp_path_factory.mktemp("gateways")
     with ExitStack() as stack:
         started = []
@@ -65,6 +67,7 @@ def sites(tmp_path_factory):
         register_caller(found.east)
         for site in found:
             site.wait_output("Listening", "wan")
+            proxies.start_gateway(site.agent, "wan")
         yield found
 
 
@@ -98,6 +101,7 @@ def is_routed(site: GatewayMesh, service: str = "") -> bool:
     return True
 
 
+@run_on(WORKERS)  # reads the built-in proxy's metrics
 def test_calls_through_the_remote_gateway_reach_every_instance_and_new_ones_too(sites):
     sites.west.backend("api", "api-1")
     call(sites, "remote", "api-1")
@@ -110,6 +114,7 @@ def test_calls_through_the_remote_gateway_reach_every_instance_and_new_ones_too(
     assert "i-*.api.default.west.internal." in sites.west.command("proxy-config", "routes", "-service=wan")
 
 
+@run_on(WORKERS)  # reads the built-in proxy's metrics
 def test_calls_pass_both_gateways_in_the_mode_local(sites):
     sites.west.backend("db")
     call(sites, "local", "db")
@@ -118,6 +123,7 @@ def test_calls_pass_both_gateways_in_the_mode_local(sites):
     wait_relayed(sites.west, "db")
 
 
+@run_on(WORKERS)
 def test_a_remote_terminating_gateway_accepts_the_name_of_its_instance(sites):
     west, address = sites.west, loopback_address()
     echo = Echo("billing", address, 8080)
@@ -144,6 +150,7 @@ def peer_through_gateways(sites: Sites) -> None:
     east.command("peering", "establish", "-name", "north", "-peering-token", token)
 
 
+@run_on(WORKERS)  # reads the built-in proxy's metrics
 def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(sites):
     east, north = sites.east, sites.north
     peer_through_gateways(sites)
@@ -160,6 +167,52 @@ def test_a_peer_needs_only_the_gateways_port_and_reaches_only_exported_services(
     )
 
 
+@run_on(GATEWAY)
+def test_both_modes_reach_every_instance_of_another_datacenter(sites):
+    sites.west.backend("db")
+    call(sites, "local", "db")
+    for instance in ("api-1", "api-2"):
+        sites.west.backend("api", instance)
+        call(sites, "remote", instance)
+    call(sites, "remote", "api-1")
+    assert is_routed(sites.west, "api")
+
+
+@run_on(GATEWAY)
+def test_a_peer_reaches_only_exported_services(sites):
+    peer_through_gateways(sites)
+    call(sites, "peer", "shop")
+    assert [is_routed(sites.north, name) for name in ("shop", "private")] == [True, False]
+
+
+@run_on(GATEWAY)
+def test_a_name_selects_no_cluster_of_the_bootstrap_and_only_local_clients_reach_other_datacenters(sites, proxies):
+    def connects(server_name: str) -> bool:
+        try:
+            with socket.create_connection((sites.east.addresses["wan"], PORT), 20, ("127.0.0.1", 0)) as sock:
+                browser().wrap_socket(sock, server_hostname=server_name).close()
+        except OSError:
+            return False
+        return True
+
+    def agent_connections() -> str:
+        return proxies.envoys.running[sites.east.agent, "wan"].admin("/stats?filter=local_agent.upstream_cx_total")
+
+    sites.west.backend("db")
+    call(sites, "local", "db")
+    name = service_server_name("db", "west", json.loads(sites.west.agent.get("/v1/connect/ca/roots"))["TrustDomain"])
+    wait_until(lambda: connects(name), timeout_s=60)  # db may have moved, and the call used an open connection
+    before = agent_connections()
+    assert not connects("local_agent")
+    assert agent_connections() == before
+
+    gateway = {"Kind": "proxy-defaults", "Name": "global", "Config": {"local_networks": ["192.0.2.0/24"]}}
+    sites.east.apply(gateway)
+    sites.east.wait(9102, gateway="web", until=lambda response: not response.backend)
+    sites.east.apply(gateway, method="DELETE")
+
+
+@run_on(WORKERS)
 def test_the_command_registers_the_wan_address_and_rejects_it_for_other_kinds(sites):
     north, address = sites.north, loopback_address()
     wan = loopback_address()
@@ -173,6 +226,7 @@ def test_the_command_registers_the_wan_address_and_rejects_it_for_other_kinds(si
     assert service["TaggedAddresses"]["wan"] == {"Address": wan, "Port": 443}
     assert service["Proxy"]["Config"]["local_networks"] == ["127.0.0.0/8"]
     north.command("gateway", "second", "-stop")
+    wait_until(lambda: json.loads(north.agent.get("/v1/catalog/service/second")) == [])
 
 
 def test_under_acls_other_datacenters_use_only_a_gateway_with_mesh_write_also_after_a_restart(tmp_path):

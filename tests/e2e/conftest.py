@@ -1,10 +1,3 @@
 """Fixtures of the end-to-end tests."""
 
-import pytest
-
-from tests.support.agents.proxies import Proxies
-
-
-@pytest.fixture(scope="module")
-def proxies():
-    return Proxies()
+from tests.support.agents.proxy_fixtures import checked_proxies, proxies  # noqa: F401

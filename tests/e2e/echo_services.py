@@ -12,7 +12,8 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.agents.proxies import Proxies
 from tests.support.peers.http2_peers import GOOD, GRPC, OK, App, Client, connect
 
 FIRST_APP_PORT, FIRST_SIDECAR_PORT, FIRST_UPSTREAM_PORT = 18000, 21000, 19000
@@ -76,6 +77,7 @@ class World:
 
     def __init__(self, agent: AgentProcess) -> None:
         self.agent = agent
+        self._callers: list[str] = []
         self.apps: dict[str, Shown] = {}
         self.proxy_config: Mapping[str, object] = {}  # of the sidecars that are registered next
         self._called: list[App] = []
@@ -106,7 +108,13 @@ class World:
         self._count += 1
         for service in services:
             self._upstreams[caller, service] = FIRST_UPSTREAM_PORT + len(self._upstreams)
+        self._callers.append(caller)
         self._register(caller, caller, FIRST_APP_PORT + self._count, meta, services)
+
+    def start_proxies(self, proxies: Proxies) -> None:
+        """Run the sidecars of all registered instances on these proxies."""
+        callees = [name for name in self._sidecars if name not in self._callers]
+        proxies.start(*([(self.agent, name) for name in names] for names in (self._callers, callees)))
 
     def _register(self, service: str, name: str, port: int, meta: Mapping[str, str], calls: tuple[str, ...]) -> None:
         upstreams = [
@@ -202,5 +210,5 @@ def world(folder: Path, *flags: str) -> Iterator[World]:
         agent.wait_ready()
         yield made
     finally:
-        agent.stop()
+        agent.stop(timeout_s=READY_S)
         made.close()

@@ -4,18 +4,21 @@ import re
 from pathlib import Path
 
 from tests.e2e.echo_services import world
+from tests.support.agents.proxies import WORKERS
+from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/authorization-policies.md").read_text()
 (POLICY,) = re.findall(r'```yaml title="api-readers.yaml"\n(.*?)```', PAGE, re.DOTALL)
 DRY_RUN = POLICY.replace("metadata:\n", 'metadata:\n  annotations: {istio.io/dry-run: "true"}\n')
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_a_dry_run_is_counted_and_leaves_intentions_enforced(tmp_path, proxies):
-    with world(tmp_path, "-hcl", 'telemetry { prometheus_retention_time = "60s" }') as mesh:
+    with world(tmp_path, "-proxy-workers=1", "-hcl", 'telemetry { prometheus_retention_time = "60s" }') as mesh:
         mesh.agent.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
         mesh.serve("api")
         mesh.call_from("web", "api")
-        proxies.start([(mesh.agent, "web")], [(mesh.agent, "api")])
+        mesh.start_proxies(proxies)
         mesh.mesh("apply", "-f", "-", stdin=POLICY)
         mesh.wait(lambda: mesh.ask("/admin", of="api").status == 403)
 

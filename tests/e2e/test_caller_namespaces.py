@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from tests.e2e.echo_services import Shown
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 from tests.support.resources.security_resources import manifest, selector
 
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
@@ -27,7 +27,7 @@ def agent(tmp_path):
             yield agent
             application.shutdown()
     finally:
-        agent.stop()
+        agent.stop(timeout_s=READY_S)
 
 
 def ask(agent, method, path, body=None, token=ROOT_TOKEN, port=0):

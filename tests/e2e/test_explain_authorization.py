@@ -6,6 +6,8 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.e2e.echo_services import world
+from tests.support.agents.proxies import WORKERS
+from tests.support.agents.proxy_fixtures import run_on
 from tests.support.resources.security_resources import DENY_ALL, manifest, selector
 
 POLICY = selector(app="api") | {
@@ -24,19 +26,30 @@ def mesh(tmp_path_factory, proxies):
         made.serve("api", "api-2", version="v2")
         made.serve("vault")
         made.call_from("web", "api")
-        proxies.start([(made.agent, "web")], [(made.agent, instance) for instance in made.apps])
+        made.start_proxies(proxies)
         made.agent.intend("web", "vault", "deny")
         made.wait(lambda: made.ask(of="api").status == 200)
         yield made
 
 
+@pytest.fixture
+def apply(mesh):
+    """Yield a function that applies resources. They are deleted after the test."""
+    applied = []
+
+    def run(*texts: str) -> None:
+        applied.append("\n---\n".join(texts).encode())
+        assert mesh.agent.request("PUT", "/v1/resources", applied[-1])[0] == 200
+
+    yield run
+    for text in applied:
+        assert mesh.agent.request("DELETE", "/v1/resources", text)[0] == 200
+    mesh.wait(lambda: all(mesh.ask(path, of="api").status == 200 for path in ("/admin", "/path", "/v2", "/a%2fb")))
+
+
 def route(prefix: str, host: str = "api", subset: str = "", **more: object) -> dict:
     destination = {"host": host} | ({"subset": subset} if subset else {})
     return {"match": [{"uri": {"prefix": prefix}}], "route": [{"destination": destination}], **more}
-
-
-def apply(mesh, *texts: str) -> None:
-    assert mesh.agent.request("PUT", "/v1/resources", "\n---\n".join(texts).encode())[0] == 200
 
 
 def explained(mesh, path: str) -> dict:
@@ -49,7 +62,7 @@ def assert_agree(mesh, path: str, status: int) -> None:
     assert explained(mesh, path)["Status"] == status, path
 
 
-def test_rewrites_header_edits_and_routes_to_another_service_are_authorized(mesh):
+def test_rewrites_header_edits_and_routes_to_another_service_are_authorized(mesh, apply):
     routes = [
         route("/path", rewrite={"uri": "/admin"}),
         route("/admin", rewrite={"uri": "/public"}),
@@ -57,14 +70,15 @@ def test_rewrites_header_edits_and_routes_to_another_service_are_authorized(mesh
         route("/header", headers={"request": {"set": {"x-team": "red"}}}),
         route("/vault", "vault"),
     ]
-    apply(mesh, manifest("AuthorizationPolicy", POLICY), manifest("VirtualService", {"hosts": ["api"], "http": routes}))
+    apply(manifest("AuthorizationPolicy", POLICY), manifest("VirtualService", {"hosts": ["api"], "http": routes}))
     for path, status in (("/path", 403), ("/admin", 200), ("/host", 403), ("/header", 403), ("/vault", 403)):
         assert_agree(mesh, path, status)
 
 
-def test_the_command_shows_a_rewritten_request_and_a_redirect(mesh):
+@run_on(WORKERS)  # sends no request
+def test_the_command_shows_a_rewritten_request_and_a_redirect(mesh, apply):
     moved = {"match": [{"uri": {"prefix": "/old"}}], "redirect": {"uri": "/new"}}
-    apply(mesh, manifest("VirtualService", {"hosts": ["api"], "http": [moved, route("/a", rewrite={"uri": "/b"})]}))
+    apply(manifest("VirtualService", {"hosts": ["api"], "http": [moved, route("/a", rewrite={"uri": "/b"})]}))
     rewritten, redirected = (
         mesh.mesh("explain", "-from", "web", "-to", "api", "-path", path) for path in ("/a/1", "/old")
     )
@@ -72,10 +86,10 @@ def test_the_command_shows_a_rewritten_request_and_a_redirect(mesh):
     assert redirected.endswith("The caller's sidecar responds to 100 % with 301, location http://api/new.\n")
 
 
-def test_a_policy_for_one_version_applies_to_the_requests_that_reach_it(mesh):
+def test_a_policy_for_one_version_applies_to_the_requests_that_reach_it(mesh, apply):
     routes = [route("/v1", subset="v1"), route("/v2", subset="v2"), route("/")]
     policy = manifest("AuthorizationPolicy", selector(version="v2") | DENY_ALL)
-    apply(mesh, policy, manifest("VirtualService", {"hosts": ["api"], "http": routes}))
+    apply(policy, manifest("VirtualService", {"hosts": ["api"], "http": routes}))
     assert_agree(mesh, "/v2", 403)
     assert_agree(mesh, "/v1", 200)
     assert "api-2-sidecar-proxy; other instances allow it" in explained(mesh, "/")["DecidedBy"]
@@ -90,17 +104,18 @@ def test_a_policy_for_one_version_applies_to_the_requests_that_reach_it(mesh):
         ({"PathWithEscapedSlashesAction": "UNESCAPE_AND_REDIRECT"}, "/a%2fb", 307),
     ],
 )
-def test_the_path_normalization_of_the_mesh_entry_applies(mesh, setting, path, status):
+def test_the_path_normalization_of_the_mesh_entry_applies(mesh, apply, setting, path, status):
     entry = json.dumps({"Kind": "mesh", "HTTP": {"Incoming": {"RequestNormalization": setting}}})
     routes = manifest("VirtualService", {"hosts": ["api"], "http": [route("/")]})
-    apply(mesh, manifest("AuthorizationPolicy", POLICY), routes, entry)
+    apply(manifest("AuthorizationPolicy", POLICY), routes, entry)
     assert_agree(mesh, path, status)
 
 
-def test_intention_check_notes_a_policy_or_an_external_host_that_decides_otherwise(mesh):
+@run_on(WORKERS)  # sends no request
+def test_intention_check_notes_a_policy_or_an_external_host_that_decides_otherwise(mesh, apply):
     external = {"hosts": ["db.example"], "ports": [{"number": 18999}], "endpoints": [{"address": mesh.agent.address}]}
     routes = manifest("VirtualService", {"hosts": ["api"], "http": [route("/")]})
-    apply(mesh, manifest("AuthorizationPolicy", DENY_ALL), manifest("ServiceEntry", external), routes)
+    apply(manifest("AuthorizationPolicy", DENY_ALL), manifest("ServiceEntry", external), routes)
     output = mesh.mesh("intention", "check", "web", "api")
     assert output.startswith("Allowed\nNote: only intentions were checked; a request for / is denied: the Auth")
     assert mesh.mesh("intention", "check", "web", "vault", status=1) == "Denied\n"
@@ -108,3 +123,4 @@ def test_intention_check_notes_a_policy_or_an_external_host_that_decides_otherwi
     output = mesh.mesh("intention", "check", "api", "db.example", status=1)
     assert "is allowed: db.example has a ServiceEntry" in output
     assert "not registered" not in output
+    assert mesh.agent.request("DELETE", "/v1/connect/intentions/exact?source=api&destination=*")[0] == 200

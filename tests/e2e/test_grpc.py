@@ -18,7 +18,9 @@ def configure(agent, kind, name, **fields):
 
 @pytest.fixture
 def agent(tmp_path, proxies):
-    agent = AgentProcess("s1", tmp_path, "-server", "-bootstrap-expect=1", settings=proxies.agent_settings())
+    agent = AgentProcess(
+        "s1", tmp_path, "-server", "-bootstrap-expect=1", "-proxy-workers=1", settings=proxies.agent_settings()
+    )
     cluster = Cluster([agent], [])
     try:
         agent.start()

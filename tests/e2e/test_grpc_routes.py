@@ -8,12 +8,13 @@ from tests.e2e.echo_services import world
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory):
+def mesh(tmp_path_factory, proxies):
     """`shop` and what its calls can be routed to."""
-    with world(tmp_path_factory.mktemp("routes")) as made:
+    with world(tmp_path_factory.mktemp("routes"), "-proxy-workers=1") as made:
         made.mesh("apply", "-f", "-", stdin="kind: proxy-defaults\nconfig: {protocol: grpc}\n")
         made.called = {name: made.serve_calls(name) for name in ("shop", "red", "blue")}
         made.call_from("web", "shop")
+        made.start_proxies(proxies)
         made.wait(lambda: answered_by(made) == Counter(shop=1))
         yield made
 
@@ -30,17 +31,15 @@ def route(mesh):
             f"spec:\n  parentRefs: [{{group: '', kind: Service, name: shop, port: 7070}}]\n  rules:\n{rules}"
         )
         mesh.mesh("apply", "-f", "-", stdin=text)
-        mesh.wait(lambda: "shop" not in answered_by(mesh, 12, each_alone=True))
+        mesh.wait(lambda: "shop" not in answered_by(mesh))
 
     yield run
     mesh.mesh("delete", "-f", "-", stdin=text)
-    mesh.wait(lambda: answered_by(mesh, 12, each_alone=True) == Counter(shop=12))
+    mesh.wait(lambda: answered_by(mesh) == Counter(shop=1))
 
 
-def answered_by(mesh, count=1, *metadata, each_alone=False):
-    """Who answers how many calls of one connection, or of as many."""
-    if each_alone:
-        return sum((answered_by(mesh, 1, *metadata) for _ in range(count)), Counter())
+def answered_by(mesh, count=1, *metadata):
+    """Make calls on one connection, and count them by the application or the gRPC status that responds."""
     with mesh.client("shop") as client:
         answers = [client.answer(client.call(b"/a.Echo/Say", *metadata)) for _ in range(count)]
         return Counter(answer.headers.get(b"x-app", answer.grpc_status).decode() for answer in answers)

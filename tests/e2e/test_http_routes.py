@@ -9,15 +9,16 @@ from tests.e2e.echo_services import world
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory):
+def mesh(tmp_path_factory, proxies):
     """`shop` has two instances, each of which is a service by itself, too."""
-    with world(tmp_path_factory.mktemp("routes")) as made:
+    with world(tmp_path_factory.mktemp("routes"), "-proxy-workers=1") as made:
         made.mesh("apply", "-f", "-", stdin="kind: proxy-defaults\nconfig: {protocol: http}\n")
         made.serve("shop")
         for name in ("red", "blue"):
             made.serve(name)
         made.call_from("web", "shop", "red", "blue", "red:80", "red:8080")
         made.call_from("guest", "shop", "red", namespace="guests")
+        made.start_proxies(proxies)
         made.wait(lambda: all(made.ask(of=name).app == name for name in ("shop", "red", "blue")))
         made.wait(lambda: made.ask(of="red", caller="guest").app == "red")
         yield made
@@ -42,16 +43,16 @@ def route(mesh):
         parent, caller = re.search(r"name: (\w+)", parents)[1], "guest" if namespace == "guests" else "web"
 
         def marked():
-            return {mesh.ask(marker, of=parent, caller=caller).status for _ in range(20)}  # at every worker
+            return mesh.ask(marker, of=parent, caller=caller).status
 
         applied.append((text, marked))
         mesh.mesh("apply", "-f", "-", stdin=text)
-        mesh.wait(lambda: marked() == {302})
+        mesh.wait(lambda: marked() == 302)
 
     yield run
     for text, _ in applied:
         mesh.mesh("delete", "-f", "-", stdin=text)
-    mesh.wait(lambda: all(marked() == {200} for _, marked in applied))
+    mesh.wait(lambda: all(marked() == 200 for _, marked in applied))
 
 
 def answered_by(mesh, path, **headers):

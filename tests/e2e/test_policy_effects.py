@@ -8,7 +8,9 @@ from urllib.parse import quote
 import pytest
 
 from tests.e2e.echo_services import FIRST_UPSTREAM_PORT, Answer, Shown, world
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.agents.proxies import WORKERS
+from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 from tests.support.credentials.issuers import ISSUER, token
 from tests.support.host.needs import needs_history
 from tests.support.resources.security_resources import DENY_ADMIN, JWT_RULES, manifest, selector
@@ -20,11 +22,12 @@ EXPLAIN = "/v1/resources/explanation?source=web&destination=api"
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory):
+def mesh(tmp_path_factory, proxies):
     with world(tmp_path_factory.mktemp("effects"), "-proxy-workers=1") as made:
         made.serve("api")
         made.serve_calls("shop")
         made.call_from("web", "api", "shop", "db.example")
+        made.start_proxies(proxies)
         made.wait(lambda: made.ask(of="api").status == 200)
         yield made
 
@@ -44,6 +47,7 @@ def is_closed(mesh, service: str) -> bool:
     return False
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_jwts_are_verified_without_a_declared_protocol_and_tcp_fails_closed(mesh):
     text = manifest("RequestAuthentication", API | JWT_RULES)
     assert "no protocol is declared for api" in mesh.mesh("apply", "-f", "-", stdin=text)
@@ -60,11 +64,13 @@ def test_jwts_are_verified_without_a_declared_protocol_and_tcp_fails_closed(mesh
         assert "set Protocol to http" in output
     assert "(connection closed): a RequestAuthentication" in mesh.mesh("explain", "-from", "web", "-to", "api")
     mesh.mesh("delete", "-f", "-", stdin=f"{text}\n---\n{tcp}")
+    mesh.wait(lambda: mesh.ask(of="api", headers={"Authorization": "Bearer forged"}).status == 200)
 
 
 @pytest.mark.parametrize(
     ("kind", "spec", "denial"), [("AuthorizationPolicy", DENY_ADMIN, 403), ("RequestAuthentication", JWT_RULES, 401)]
 )
+@run_on(WORKERS)  # Envoy drains the connection instead
 def test_a_tcp_connection_from_before_a_resource_does_not_bypass_it(mesh, kind, spec, denial):
     text, forged = manifest(kind, API | spec), {"Authorization": "Bearer forged"}
     mesh.wait(lambda: mesh.ask("/admin", of="api", headers=forged).status == 200)
@@ -82,8 +88,31 @@ def test_a_tcp_connection_from_before_a_resource_does_not_bypass_it(mesh, kind, 
         mesh.wait(lambda: mesh.ask("/admin", of="api", headers=forged).status == denial)
         assert status() != 200
     mesh.mesh("delete", "-f", "-", stdin=text)
+    mesh.wait(lambda: mesh.ask("/admin", of="api", headers=forged).status == 200)
 
 
+@run_on(*ALL_SIDES)
+def test_a_tcp_connection_from_before_a_policy_is_closed_once_envoy_has_drained_it(mesh):
+    text = manifest("AuthorizationPolicy", API | DENY_ADMIN)
+    mesh.wait(lambda: mesh.ask("/admin", of="api").status == 200)
+    with closing(http.client.HTTPConnection(mesh.agent.address, FIRST_UPSTREAM_PORT, timeout=20)) as connection:
+
+        def status():
+            try:
+                connection.request("GET", "/admin")
+                return Answer(connection.getresponse()).status
+            except (OSError, http.client.HTTPException):
+                return 0
+
+        assert status() == 200
+        mesh.mesh("apply", "-f", "-", stdin=text)
+        mesh.wait(lambda: mesh.ask("/admin", of="api").status == 403)
+        mesh.wait(lambda: status() != 200)
+    mesh.mesh("delete", "-f", "-", stdin=text)
+    mesh.wait(lambda: mesh.ask("/admin", of="api").status == 200)
+
+
+@run_on(WORKERS, *ALL_SIDES)
 def test_grpc_calls_pass_a_sidecar_that_assumes_http(mesh):
     text = manifest("RequestAuthentication", selector(app="shop") | JWT_RULES)
 
@@ -104,6 +133,7 @@ def test_grpc_calls_pass_a_sidecar_that_assumes_http(mesh):
     mesh.mesh("delete", "-f", "-", stdin=text)
 
 
+@run_on(WORKERS)
 def test_warn_only_applies_nothing_if_it_would_drop_part_of_a_policy(mesh):
     rules = {"rules": [{"from": [{"source": {"trustDomains": ["other.example"]}}]}]}
     text = f"{manifest('AuthorizationPolicy', API | rules)}\n---\n{manifest('DestinationRule', {'host': 'api'})}"
@@ -113,6 +143,7 @@ def test_warn_only_applies_nothing_if_it_would_drop_part_of_a_policy(mesh):
     assert json.loads(mesh.agent.get("/v1/resources")) == []
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_a_deny_intention_blocks_an_external_host_and_explain_agrees(mesh, server):
     spec = {"hosts": ["db.example"], "ports": [{"number": 18999}], "endpoints": [{"address": mesh.agent.address}]}
     text, asked = manifest("ServiceEntry", spec), ("explain", "-from", "web", "-to", "db.example")
@@ -127,6 +158,7 @@ def test_a_deny_intention_blocks_an_external_host_and_explain_agrees(mesh, serve
     mesh.mesh("delete", "-f", "-", stdin=text)
 
 
+@run_on(WORKERS)
 def test_explain_fetches_no_keys_for_a_proposed_resource(mesh, server):
     rules = {"jwtRules": [{"issuer": ISSUER, "jwksUri": f"http://{mesh.agent.address}:18999/keys"}]}
     header = quote(b"Authorization: Bearer " + token())
@@ -173,11 +205,12 @@ def test_reports_show_only_what_the_token_may_read(tmp_path):
             assert [(one in everything, one in less) for one in hidden] == [(True, False)] * len(hidden)
             assert shown in less
     finally:
-        agent.stop()
+        agent.stop(timeout_s=READY_S)
 
 
 @needs_history
 @pytest.mark.parametrize(("release", "effect"), [("0fa52ef", "ignores it"), ("d954ec0b", "may not enforce it")])
+@run_on(WORKERS)
 def test_an_older_agent_that_runs_a_selected_service_is_named(mesh, tmp_path, release, effect):
     flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
     older = AgentProcess(f"n{release}", tmp_path, *flags, checkout=checkout(release))
@@ -191,6 +224,6 @@ def test_an_older_agent_that_runs_a_selected_service_is_named(mesh, tmp_path, re
         assert [f"the older agent on n{release} (s{release}) {effect}" in one for one in outputs] == [True] * 3
         assert "in effect" not in outputs[1]
     finally:
-        older.stop()
+        older.stop(timeout_s=READY_S)
         older.kill_workers()
     mesh.mesh("delete", "-f", "-", stdin=text)

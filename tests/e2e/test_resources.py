@@ -15,22 +15,27 @@ import pytest
 
 from tests.e2e.echo_services import Shown, world
 from tests.e2e.manifest_files import ACCESS_LOG, CANARY, PERMISSIVE, RESILIENCE, STRICT
+from tests.support.agents.proxies import CALLER, WORKERS
+from tests.support.agents.proxy_fixtures import DEFAULT_SIDES, run_on
 from tests.support.gateways.istio_gateways import gateway, text_of
 from tests.support.resources.field_table import manifest
 
 
-def add_services(mesh):
-    for version in ("v1", "v2"):
-        mesh.serve("orders", f"orders-{version}", version=version)
-        mesh.serve("inventory", f"inventory-{version}")
-    mesh.serve("vault", namespace="production")
-    mesh.call_from("web", "orders", "inventory", "vault", "payments.example")
-
-
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory):
-    with world(tmp_path_factory.mktemp("resources")) as made:
-        add_services(made)
+def mesh(tmp_path_factory, proxies):
+    workers = 2 if proxies.name == WORKERS else 1
+    with world(tmp_path_factory.mktemp("resources"), f"-proxy-workers={workers}") as made:
+        if proxies.name != WORKERS:  # Envoy closes its TCP connections when a resource changes the protocol
+            made.proxy_config = {"protocol": "http"}
+        for version in ("v1", "v2"):
+            made.serve("orders", f"orders-{version}", version=version)
+            made.serve("inventory", f"inventory-{version}")
+        made.serve("vault", namespace="production")
+        made.call_from("web", "orders", "inventory", "vault", "payments.example")
+        made.start_proxies(proxies)
+        made.wait(lambda: json.loads(made.agent.get("/v1/health/connect/web") or b"[]"))
+        for service, count in (("orders", 2), ("inventory", 2), ("vault", 1)):
+            made.wait(lambda one=service, count=count: len({made.ask(of=one).app for _ in range(20)} - {""}) == count)
         yield made
 
 
@@ -84,9 +89,22 @@ def explained_after_an_ejection(mesh, apply, caller_has_the_rule):
         broken.status = 200
 
 
+@run_on(WORKERS)
 def test_a_failing_instance_is_ejected_and_its_requests_are_repeated(mesh, apply):
     explained = explained_after_an_ejection(mesh, apply, lambda: is_http(mesh, "inventory"))
     assert re.search(r"inventory-v1-sidecar-proxy \S+ ejected by sidecars on dev", explained)
+
+
+@run_on(*DEFAULT_SIDES)
+def test_a_failing_instance_is_ejected_and_only_workers_report_it(mesh, apply, proxies):
+    def caller_has_the_rule():
+        if envoy := proxies.envoys.running.get((mesh.agent, "web")):
+            return envoy.has_settings('"per_try_timeout": "2s"', '"max_pending_requests": 100,')
+        (worker,) = json.loads(mesh.agent.get("/v1/agent/proxy/config?service=web"))["Workers"]
+        return any(target["PendingMax"] == 100 for target in worker["Targets"])
+
+    explained = explained_after_an_ejection(mesh, apply, caller_has_the_rule)
+    assert ("ejected by sidecars" in explained) == (not proxies.is_envoy(CALLER))
 
 
 def test_strict_takes_no_plain_connection_in_its_namespace(mesh, apply):
@@ -100,6 +118,7 @@ def test_strict_takes_no_plain_connection_in_its_namespace(mesh, apply):
     mesh.mesh("delete", "-f", "-", stdin=PERMISSIVE)
 
 
+@run_on(WORKERS)  # Envoy writes its own access log
 def test_the_access_log_has_the_lines_of_the_format(mesh, apply):
     apply(CANARY)
     apply(ACCESS_LOG)
@@ -140,6 +159,7 @@ def test_a_policy_lets_its_callers_send_what_it_names(mesh, apply):
     assert mesh.ask("/private", of="inventory").status == 200
 
 
+@run_on(WORKERS)
 def test_who_counts_is_told_where_several_speak_of_one_service(mesh, apply):
     splitter = "kind: service-defaults\nname: orders\nprotocol: http\n---\n"
     splitter += "kind: service-splitter\nname: orders\nsplits: [{weight: 100}]\n"
@@ -169,6 +189,7 @@ spec:
 """
 
 
+@run_on(WORKERS)  # Envoy writes its own access log
 def test_one_service_may_log_nothing(mesh, apply):
     apply(ACCESS_LOG)
     apply(CANARY)
@@ -186,6 +207,7 @@ def test_one_service_may_log_nothing(mesh, apply):
     mesh.wait(only_its_caller_logs)
 
 
+@run_on(WORKERS)
 def test_delete_keeps_what_a_newer_file_still_names(mesh, apply, tmp_path):
     apply(f"{CANARY}---\n{RESILIENCE}")
     command = ("delete", "-f", str(tmp_path / "0.yaml"), "-except", "-")
@@ -195,6 +217,7 @@ def test_delete_keeps_what_a_newer_file_still_names(mesh, apply, tmp_path):
     assert "DestinationRule" in mesh.mesh("get")
 
 
+@run_on(WORKERS)
 def test_what_cannot_happen_is_found(mesh, apply):
     assert mesh.mesh("analyze") == ""
     ejecting = RESILIENCE.replace("maxEjectionPercent: 50", "maxEjectionPercent: 10")
@@ -216,6 +239,7 @@ def test_what_cannot_happen_is_found(mesh, apply):
         mesh.mesh("intention", "delete", *pair)
 
 
+@run_on(WORKERS)
 def test_what_becomes_of_a_request_is_explained(mesh, apply):
     asked = ("explain", "-from", "web", "-to", "orders", "-path", "/x?y=z")
     plain = mesh.mesh(*asked)
@@ -302,6 +326,7 @@ def test_a_new_version_gets_all_requests_or_none(mesh, apply, load):
     mesh.mesh("delete", "Canary", "orders")
 
 
+@run_on(WORKERS)
 def test_a_canary_that_is_stopped_leaves_a_share_and_says_which(mesh, load):
     command = [sys.executable, "-m", "agent", *CANARY_COMMAND, "-interval", "60s"]
     environment = {**os.environ, "MESH_HTTP_ADDR": f"{mesh.agent.address}:{mesh.agent.http}"}
@@ -313,6 +338,7 @@ def test_a_canary_that_is_stopped_leaves_a_share_and_says_which(mesh, load):
     mesh.mesh("delete", "Canary", "orders")
 
 
+@run_on(WORKERS)
 def test_a_canary_that_cannot_work_changes_nothing(mesh):
     assert "no healthy instance of v3" in mesh.mesh("canary", "orders", "-from", "v1", "-to", "v3", status=1)
     assert mesh.mesh("get", "Canary", status=1)
@@ -344,6 +370,7 @@ def test_an_upstream_may_lead_out_of_the_mesh(mesh, apply):
         outside.server_close()
 
 
+@run_on(WORKERS)
 def test_a_change_is_told_in_words(mesh, apply):
     apply(CANARY)
     proposed = CANARY.replace("weight: 90", "weight: 50").replace("weight: 10", "weight: 50")
@@ -377,6 +404,7 @@ Sources: [{Name: "*", Action: deny}, {Name: web, Action: allow}]
 """
 
 
+@run_on(WORKERS)
 def test_rules_for_an_external_host_apply_without_notes_and_then_show_no_diff(mesh):
     assert "Note" not in mesh.mesh("apply", "-f", "-", stdin=EXTERNAL)
     assert mesh.mesh("diff", "-f", "-", stdin=EXTERNAL) == ""
@@ -395,6 +423,7 @@ spec: {host: vault}
 """
 
 
+@run_on(WORKERS)
 def test_every_command_skips_kubernetes_kinds_and_takes_a_namespace(mesh):
     note = "Note: standard input:2:1: Secret keys: skipped: it is a Kubernetes kind\n"
 
@@ -418,12 +447,14 @@ def test_every_command_skips_kubernetes_kinds_and_takes_a_namespace(mesh):
     assert "only Kubernetes kinds" in mesh.mesh("apply", "-f", "-", stdin=MIXED.partition("---")[0])
 
 
+@run_on(WORKERS)
 def test_a_resource_that_was_applied_as_json_is_printed_as_yaml(mesh, apply):
     spec = {"host": "orders", "from": "v1", "to": "v2", "percent": 0}
     apply(json.dumps({"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "orders"}, "spec": spec}))
     assert mesh.mesh("get", "-o", "yaml", "Canary").startswith("apiVersion: mesh/v1\nkind: Canary\n")
 
 
+@run_on(WORKERS)
 def test_warn_only_skips_a_permissive_policy_that_is_not_allowed_but_never_a_strict_one(mesh, apply):
     permissive = STRICT.replace("mode: STRICT", "mode: PERMISSIVE")
     output = apply(f"{permissive}---\n{CANARY}", "-warn-only")
@@ -435,6 +466,7 @@ def test_warn_only_skips_a_permissive_policy_that_is_not_allowed_but_never_a_str
     assert "PERMISSIVE accepts callers" in mesh.mesh("apply", "-warn-only", "-f", "-", stdin=mixed, status=1)
 
 
+@run_on(WORKERS)
 def test_a_route_to_an_undefined_subset_gets_a_warning(mesh):
     route = CANARY.replace("subset: v2", "subset: beta")
     rule = "apiVersion: networking.istio.io/v1\nkind: DestinationRule\nmetadata: {name: a}\n"
@@ -446,6 +478,7 @@ def test_a_route_to_an_undefined_subset_gets_a_warning(mesh):
         assert (warning in mesh.mesh("apply", "-dry-run", "-f", "-", stdin=f"{route}---\n{definition}")) == is_missing
 
 
+@run_on(WORKERS)
 def test_commands_tell_the_two_kinds_named_gateway_apart(mesh):
     listener = {"name": "http", "port": 8099, "protocol": "HTTP"}
     other = manifest("Gateway", {"gatewayClassName": "mesh", "listeners": [listener]}, "twin")
@@ -458,6 +491,7 @@ def test_commands_tell_the_two_kinds_named_gateway_apart(mesh):
     assert "Gateway.networking.istio.io twin deleted" in mesh.mesh("delete", "gateway", "twin")
 
 
+@run_on(WORKERS)
 def test_an_owner_changes_each_of_its_entries_separately_and_nobody_else_can(mesh, apply):
     def change(kind, name, **fields):
         return {"Kind": kind, "Name": name, "Manifest": {"Kind": kind, "Name": name, **fields}}

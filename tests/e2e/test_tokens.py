@@ -7,6 +7,8 @@ from threading import Thread
 import pytest
 
 from tests.e2e.echo_services import world
+from tests.support.agents.proxies import WORKERS
+from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 from tests.support.credentials.issuers import ISSUER, jwk, jwks, token
 
 USERS = """\
@@ -54,12 +56,13 @@ class _Answer(BaseHTTPRequestHandler):
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory):
-    with world(tmp_path_factory.mktemp("tokens")) as made:
+def mesh(tmp_path_factory, proxies):
+    with world(tmp_path_factory.mktemp("tokens"), "-proxy-workers=1") as made:
         for name in ("api", "web"):
             made.agent.put("/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
         made.serve("api")
         made.call_from("web", "api")
+        made.start_proxies(proxies)
         made.wait(lambda: made.ask(of="api").status == 200)
         yield made
 
@@ -76,6 +79,7 @@ def bearer(**claims):
     return {"Authorization": b"Bearer " + token(at_s=int(time.time()), **claims)}
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_documents_say_whose_tokens_count_and_who_needs_one(mesh, issuer):
     mesh.mesh("apply", "-f", "-", stdin=USERS % (ISSUER, issuer.url))
     mesh.wait(lambda: mesh.ask("/", of="api", headers=bearer()).seen.get("headers", {}).get("x-user") == "ann")
@@ -92,19 +96,36 @@ def test_documents_say_whose_tokens_count_and_who_needs_one(mesh, issuer):
     said = mesh.mesh("explain", "-from", "web", "-to", "api", "-header", header)
     assert "Denied (401): JWT validation failed (Jwt is expired" in said
     mesh.mesh("delete", "-f", "-", stdin=USERS % (ISSUER, issuer.url))
+    mesh.wait(lambda: mesh.ask("/admin", of="api", headers=bearer(exp=1)).status == 200)
 
 
-def test_intentions_ask_for_tokens_and_follow_the_issuers_keys(mesh, issuer):
-    remote = {"URI": issuer.url}  # asked every five minutes, and when a token comes with an unknown key
+@pytest.fixture
+def admins_only(mesh, issuer):
+    """Write intentions that require a JWT with the role `admin`."""
+    remote = {"URI": issuer.url}  # fetched every five minutes, and when a JWT has an unknown key
     okta = {"Kind": "jwt-provider", "Name": "okta", "Issuer": ISSUER, "JSONWebKeySet": {"Remote": remote}}
     asking = {"Providers": [{"Name": "okta", "VerifyClaims": [{"Path": ["perms", "role"], "Value": "admin"}]}]}
     sources = [{"Name": "web", "Action": "allow"}]
     mesh.agent.put("/v1/config", okta)
     mesh.agent.put("/v1/config", {"Kind": "service-intentions", "Name": "api", "JWT": asking, "Sources": sources})
+    yield
+    for entry in ("service-intentions/api", "jwt-provider/okta"):
+        assert mesh.agent.request("DELETE", f"/v1/config/{entry}")[0] == 200
+    mesh.wait(lambda: mesh.ask(of="api").status == 200)
+
+
+@run_on(WORKERS, *ALL_SIDES)
+def test_intentions_ask_for_a_jwt_with_a_claim(mesh, admins_only):
     assert "allow with a JWT" in mesh.mesh("intention", "list")
     mesh.wait(lambda: mesh.ask(of="api").status == 403)
     mesh.wait(lambda: mesh.ask(of="api", headers=bearer()).status == 200)
     assert mesh.ask(of="api", headers=bearer(perms={"role": "user"})).status == 403
+
+
+@run_on(WORKERS)  # Envoy does not report a JWT with an unknown key
+def test_intentions_ask_for_tokens_and_follow_the_issuers_keys(mesh, issuer, admins_only):
+    mesh.wait(lambda: mesh.ask(of="api").status == 403)
+    mesh.wait(lambda: mesh.ask(of="api", headers=bearer()).status == 200)
     issuer.text = jwks(jwk(key_id="two", number=1))
     mesh.wait(lambda: mesh.ask(of="api", headers=bearer(number=1, key_id="two")).status == 200)
     assert mesh.ask(of="api", headers=bearer()).status == 403

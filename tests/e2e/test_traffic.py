@@ -5,21 +5,45 @@ import os
 import signal
 import socket
 import time
+from contextlib import suppress
 
 import pytest
 
 from tests.support.agents.meshed_cluster import APP_PORT, TO_API, TO_ECHO, meshed
 from tests.support.agents.processes import wait_until
+from tests.support.agents.proxies import CALLER, WORKERS
+from tests.support.agents.proxy_fixtures import ALL_SIDES, DEFAULT_SIDES, run_on
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer, get
+from tests.support.resources.field_table import manifest
+
+WORKER_COUNT = 2  # of each agent, unless Envoy runs sidecars
+# No default has these numbers. The default of 3 concurrent retries is too few for the connections of `load`.
+RETRIES, CONCURRENT_RETRIES = 7, 99
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory, proxies):
-    """Every test leaves it complete and healthy."""
-    settings = {"connect": {"test_ca_leaf_root_change_spread": "2s"}, **proxies.agent_settings()}
-    with meshed(tmp_path_factory.mktemp("traffic"), proxies=proxies, settings=settings) as made:
-        wait_until(lambda: _tries(new_stream_works, made))
+def shared_world(tmp_path_factory, proxies):
+    """Every test leaves the cluster complete and healthy. At the end, all agents must stop without a traceback."""
+    settings = {"connect": {"test_ca_leaf_root_change_spread": "1s"}, **proxies.agent_settings()}
+    servers = 3 if proxies.name in (WORKERS, *DEFAULT_SIDES) else 1  # the tests of outages run only on these
+    workers = f"-proxy-workers={WORKER_COUNT if proxies.name == WORKERS else 1}"
+    with meshed(
+        tmp_path_factory.mktemp("traffic"), workers, servers=servers, proxies=proxies, settings=settings
+    ) as made:
         yield made
+        made.cluster.stop()
+
+
+@pytest.fixture
+def world(shared_world):
+    """The cluster, once it has recovered from the previous test."""
+    world = shared_world
+    wait_voters(world, world.web)
+    if world.proxies.name == WORKERS:
+        wait_until(lambda: all(len(serving_workers(agent)) == WORKER_COUNT for agent in world.cluster.clients))
+    world.wait_instances("c1", "c2")
+    wait_new_stream(world)
+    return world
 
 
 @pytest.fixture
@@ -38,6 +62,25 @@ def stream(world):
     peer.close()
 
 
+@pytest.fixture
+def retried_resets(world):
+    """Add the retry policy without which Envoy does not resend a request that another sidecar has lost."""
+    if not world.proxies.is_envoy(CALLER):
+        yield
+        return
+    caller = world.proxies.envoys.running[world.web, "web"]
+    policy = {
+        "retries": {"attempts": RETRIES, "retryOn": "reset"},
+        "connectionPool": {"http": {"maxRetries": CONCURRENT_RETRIES}},
+    }
+    rule = manifest("DestinationRule", {"host": "api", "trafficPolicy": policy})
+    world.web.put("/v1/resources", rule)
+    wait_until(lambda: caller.has_settings(f'"num_retries": {RETRIES}', f'"max_retries": {CONCURRENT_RETRIES}'))
+    yield
+    assert world.web.request("DELETE", "/v1/resources", json.dumps(rule).encode())[0] == 200
+    wait_until(lambda: caller.has_settings() and not caller.has_settings(f'"num_retries": {RETRIES}'))
+
+
 def echoes(peer):
     peer.send(b"ping")
     return peer.read(4) == b"ping"
@@ -46,6 +89,28 @@ def echoes(peer):
 def new_stream_works(world):
     with socket.create_connection((world.web.address, TO_ECHO), TIMEOUT_S) as sock:
         return echoes(Peer(sock))
+
+
+def wait_new_stream(world):
+    def works():
+        with suppress(OSError, AssertionError):
+            return new_stream_works(world)
+
+    wait_until(works)
+
+
+def wait_voters(world, asked):
+    """Wait until all servers vote. Autopilot removes a server that a slow machine takes long to restart."""
+
+    def voters():
+        servers = json.loads(asked.get("/v1/operator/raft/configuration") or b"{}").get("Servers", ())
+        return sum(server["Voter"] for server in servers)
+
+    wait_until(lambda: voters() == len(world.cluster.servers))
+
+
+def serving_workers(agent):
+    return {worker["Pid"] for worker in json.loads(agent.get("/v1/agent/proxy/workers")) if worker["Listeners"]}
 
 
 def test_the_leaders_death_costs_no_request_and_writes_resume(world, load, stream):
@@ -74,7 +139,8 @@ def test_every_agent_knows_who_calls_whom_and_what_has_changed(world, load):
     found = edge(world.web)
     assert (found["Source"], found["P99Ms"] > 0) == ("web", True)
     assert found["Failed"] < found["Requests"]  # other tests here have calls fail
-    server = world.cluster.servers[0]
+    leader = world.cluster.leader()
+    server = next(one for one in world.cluster.servers if one is not leader)
     server.kill()
     world.web.put("/v1/config", {"Kind": "service-defaults", "Name": "elsewhere", "Protocol": "http"})
     server.start()
@@ -100,6 +166,7 @@ def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, str
     assert new_stream_works(world)  # the caller's worker has heard of the old root only
     away.start()
     away.wait_ready()
+    wait_voters(world, away)
     leader.kill()
     wait_until(away.writes)
     old, new = json.loads(away.get("/v1/connect/ca/roots"))["Roots"]
@@ -115,13 +182,15 @@ def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, str
     assert new_stream_works(world)
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_every_flip_of_an_intention_takes_effect(world):
     for action, status in (("deny", 403), ("allow", 200)) * 4:
         world.cluster.servers[0].intend("web", "api", action)
-        wait_until(lambda status=status: {world.ask()[0] for _ in range(10)} == {status}, timeout_s=10)
+        wait_until(lambda status=status: {world.ask()[0] for _ in range(10)} == {status})
     assert world.web.request("DELETE", "/v1/connect/intentions/exact?source=web&destination=api")[0] == 200
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_routes_of_config_entries_take_effect_and_their_removal_restores(world, load):
     """A neutral route with an answer of its own, and a split to a subset that a filter selects."""
     agent = world.web
@@ -147,20 +216,22 @@ def test_routes_of_config_entries_take_effect_and_their_removal_restores(world, 
     assert load.failures == []
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_a_rate_limit_is_the_hosts_however_many_workers_it_has(world):
     agent = world.web
-    limit = {"RequestsPerSecond": 1, "RequestsMaxBurst": 5}
+    limit = {"RequestsPerSecond": 2, "RequestsMaxBurst": 5}
     limited = {"Kind": "service-defaults", "Name": "api", "Protocol": "http", "RateLimits": {"InstanceLevel": limit}}
     agent.put("/v1/config", limited)
     wait_until(lambda: 429 in {world.ask()[0] for _ in range(40)})
-    time.sleep(6)  # both buckets are full again
+    time.sleep(2.5)  # both buckets are full again
     began = time.monotonic()
     passed = sum(world.ask()[0] == 200 for _ in range(60))
-    assert passed <= 2 * (5 + 1 + time.monotonic() - began)
+    assert passed <= 2 * (5 + 1 + 2 * (time.monotonic() - began))
     agent.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
     wait_until(lambda: {world.ask()[0] for _ in range(40)} == {200})
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_checks_and_exposed_paths_go_through_the_sidecar(world):
     agent = world.api_on[0]
     url = f"http://{agent.address}:{APP_PORT}/health"
@@ -181,24 +252,29 @@ def test_checks_and_exposed_paths_go_through_the_sidecar(world):
     assert agent.request("PUT", "/v1/agent/check/deregister/page")[0] == 200
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_a_deny_closes_matching_streams_and_leaves_other_traffic_alone(world, load, stream):
     world.cluster.clients[1].intend("web", "echo", "deny")
     assert stream.at_end()
     with socket.create_connection((world.web.address, TO_ECHO), TIMEOUT_S) as refused:
         assert Peer(refused).at_end()
     world.cluster.clients[1].intend("web", "echo", "allow")
-    wait_until(lambda: _tries(new_stream_works, world))
+    wait_new_stream(world)
     load.wait(50)
     assert load.failures == []
 
 
-def _tries(check, *arguments):
-    try:
-        return check(*arguments)
-    except (OSError, AssertionError):
-        return False
+@run_on(*ALL_SIDES)
+def test_an_application_that_dies_costs_no_request(world, load):
+    """The callee's sidecar marks its 503, and the caller's sidecar retries at the other instance."""
+    world.apps["c2"].stop()
+    load.wait(100)
+    world.apps["c2"].start()
+    world.wait_instances("c1", "c2")
+    assert load.failures == []
 
 
+@run_on(WORKERS)  # an agent does not start Envoy
 def test_a_killed_worker_is_replaced_and_serves_what_the_last_one_did(world):
     before = world.web.worker_pid()
     world.cluster.clients[0].kill_workers()
@@ -207,6 +283,7 @@ def test_a_killed_worker_is_replaced_and_serves_what_the_last_one_did(world):
     assert new_stream_works(world)
 
 
+@run_on(WORKERS)  # the test without servers kills Envoy
 def test_an_instance_whose_worker_dies_costs_no_request(world, load):
     other = world.cluster.clients[1]
     before = other.worker_pid()
@@ -217,6 +294,7 @@ def test_an_instance_whose_worker_dies_costs_no_request(world, load):
     world.wait_instances("c1", "c2")
 
 
+@run_on(WORKERS)
 def test_workers_are_replaced_through_the_api_without_a_failed_request(world, load, stream):
     for agent in (world.web, world.cluster.clients[1]):
         before = {worker["Pid"] for worker in json.loads(agent.get("/v1/agent/proxy/workers"))}
@@ -230,6 +308,7 @@ def test_workers_are_replaced_through_the_api_without_a_failed_request(world, lo
     assert new_stream_works(world)
 
 
+@run_on(WORKERS, *ALL_SIDES)
 def test_an_instance_that_leaves_in_order_costs_no_request(world, load):
     other = world.cluster.clients[1]
     for service in ("api", "echo"):
@@ -276,6 +355,7 @@ def test_a_killed_agents_worker_serves_on_and_the_next_agent_takes_it_over(world
     assert world.proxies.pid(agent, "web") == worker
 
 
+@pytest.mark.usefixtures("retried_resets")  # one instance's sidecars crash under load
 def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, load, stream):
     for server in world.cluster.servers:
         server.kill()
@@ -295,7 +375,7 @@ def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, 
     world.proxies.crash(world.cluster.clients[1])
     load.wait(200)
     world.wait_instances("c1", "c2")
-    wait_until(lambda: _tries(new_stream_works, world))
+    wait_new_stream(world)
     for server in world.cluster.servers:
         server.start()
     world.cluster.wait_ready()
@@ -307,5 +387,7 @@ def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, 
     world.wait_instances("c1", "c2")
 
 
-def test_everyone_stops_in_time_and_has_logged_no_traceback(world):
-    world.cluster.stop()
+def test_everyone_stops_in_time_and_has_logged_no_traceback(tmp_path):
+    with meshed(tmp_path, servers=1, clients=1) as world:
+        wait_new_stream(world)
+        world.cluster.stop()

@@ -9,7 +9,8 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
 from tests.support.agents.processes import AgentProcess, wait_until
-from tests.support.agents.proxies import Proxies
+from tests.support.agents.proxies import WORKERS, Proxies
+from tests.support.agents.proxy_fixtures import run_on
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
 from tests.support.peers.socket_peers import Application, Peer, get
 from tests.support.resources.field_table import manifest
@@ -25,9 +26,12 @@ class World:
     def __init__(self, folder: Path, made: list[Host], proxies: Proxies) -> None:
         self.web, self.api, self.outside = made
         self._proxies, settings = proxies, proxies.agent_settings()
+        flags = "-proxy-workers=1", f"-retry-join={self.web.address}", "-retry-interval=1s"
         self.agents = {
-            self.web: AgentProcess("web", folder, "-server", "-bootstrap-expect=1", settings=settings),
-            self.api: AgentProcess("api", folder, f"-retry-join={self.web.address}", settings=settings),
+            self.web: AgentProcess(
+                "web", folder, "-server", "-bootstrap-expect=1", "-proxy-workers=1", settings=settings
+            ),
+            self.api: AgentProcess("api", folder, *flags, settings=settings),
         }
         self.applications: list[Application] = []
 
@@ -36,6 +40,7 @@ class World:
             agent.address = host.address
             with host.entered():
                 agent.start()
+        for agent in self.agents.values():
             agent.wait_ready()
         for host, port, name in ((self.api, 8080, "api"), (self.api, 25, "mail"), (self.outside, 80, "outside")):
             with host.entered():
@@ -141,6 +146,7 @@ def test_services_of_one_host_keep_their_identities_by_their_users(world: World)
     agent.put("/v1/agent/service/deregister/till", None)
 
 
+@run_on(WORKERS)  # Envoy gets all services in advance
 def test_a_service_is_loaded_at_its_first_use_and_stays_loaded(world: World) -> None:
     web, api = world.agents.values()
 
@@ -153,6 +159,7 @@ def test_a_service_is_loaded_at_its_first_use_and_stays_loaded(world: World) -> 
 
     api.register("shop", 8080, sidecar_port=21002)
     wait_until(lambda: json.loads(web.get("/v1/health/connect/shop?passing")) and on_demand().get("shop"))
+    wait_until(lambda: on_demand().keys() == {"api", "mail", "shop", "web"})  # other tests' services have left
     assert world.ask(world.virtual_address("shop"), 80) == (200, b"api")
     assert on_demand() == {"api": False, "mail": False, "shop": False, "web": True}
     web.put("/v1/agent/proxy/replace-workers", None)

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.agents.processes import wait_until
+from tests.support.agents.processes import READY_S, wait_until
 from tests.support.gateways.gateway_agent import gateway_mesh, listens
 from tests.support.host.loopback import loopback_address
 from tests.support.host.needs import needs
@@ -127,6 +127,7 @@ def test_prometheus_flags_without_their_listener_cause_a_warning(mesh):
     assert "no effect without envoy_prometheus_bind_addr" in mesh.command("connect", "envoy", *flags)
 
 
+@pytest.mark.smoke
 def test_envoy_takes_a_sidecar_over_and_keeps_it_until_it_is_given_back(mesh, folder):
     agent, log = mesh.agent, (folder / "envoy.log").read_text
     tls = f"-grpc-ca-file={folder}/ca.pem", f"-tls-server-name={SERVER_NAME}"
@@ -169,12 +170,13 @@ def test_a_gateway_is_taken_over_and_given_back(mesh):
     )
     assert not listens(address, 8081)
     assert mesh.wait_output("no Envoy is connected")["Status"] == "critical"
-    assert mesh.agent.stop() == 0
+    assert mesh.agent.stop(timeout_s=READY_S) == 0
     mesh.agent.start()
     mesh.agent.wait_ready()
     assert mesh.wait_output("no Envoy is connected")["Status"] == "critical"
     mesh.command("connect", "envoy", "-gateway=ingress", "-release")
     mesh.wait(8081, host="api.example")
+    wait_until(lambda: status(mesh) == ("worker", True), why=mesh.agent.log.read_text)
 
 
 def test_a_gateway_that_the_command_registers_gets_no_workers(mesh, folder):
@@ -189,3 +191,5 @@ def test_a_gateway_that_the_command_registers_gets_no_workers(mesh, folder):
     registered = json.loads(mesh.agent.get("/v1/agent/service/mesh-gateway"))
     assert registered["TaggedAddresses"]["wan"] == {"Address": "203.0.113.7", "Port": 8443}
     assert "mesh-gateway" not in mesh.agent.get("/v1/agent/proxy/workers").decode()
+    mesh.deregister("mesh-gateway")
+    wait_until(lambda: status(mesh, "mesh-gateway") is None)

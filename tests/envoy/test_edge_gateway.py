@@ -1,23 +1,21 @@
-"""Envoy as a gateway for clients outside the mesh: the fields of Istio's Gateway, and the headers that clients send."""
+"""Envoy as a gateway for clients outside the mesh: the headers and certificates that clients send."""
 
 import socket
 from functools import partial
 
 import pytest
-import trio
 
-from mesh.resources.istio.binding import ISTIO_GATEWAY
-from tests.gateways.test_istio import folder, rows, settled  # noqa: F401
 from tests.support.agents.processes import wait_until
+from tests.support.agents.proxies import GATEWAY
+from tests.support.agents.proxy_fixtures import run_on
 from tests.support.credentials.secrets import secret
 from tests.support.gateways import gateway_api
 from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh
 from tests.support.gateways.gateway_listeners import browser
 from tests.support.gateways.istio_gateways import SELECTOR, gateway, routes, server, to
 from tests.support.peers.external_servers import ExternalCa
-from tests.support.resources.field_table import manifest
 
-pytestmark = pytest.mark.usefixtures("no_nacks")
+pytestmark = run_on(GATEWAY)
 
 CLAIMS = {
     "x-forwarded-for": "198.51.100.7",
@@ -31,21 +29,10 @@ CLAIMS = {
 }
 
 
-async def test_every_field_of_istios_gateway_takes_effect(settled, folder, module_envoys):  # noqa: F811
-    """Envoy activates each listener when its own secrets and routes have arrived, so the result is awaited."""
-    module_envoys.add(settled.mesh.agent, "ingress")
-    for row in rows(folder):
-        await settled.apply(manifest(ISTIO_GATEWAY, row.spec))
-        deadline = trio.current_time() + WAIT_S
-        while (found := await row.probe(settled)) != row.expected:
-            assert trio.current_time() < deadline, (row.spec, found)
-            await trio.sleep(0.02)
-
-
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory, module_envoys):
+def mesh(tmp_path_factory, proxies):
     with gateway_mesh(tmp_path_factory.mktemp("edge")) as running:
-        running.on_gateway = partial(module_envoys.add, running.agent)
+        running.on_gateway = partial(proxies.start_gateway, running.agent)
         running.backend("web")
         yield running
 

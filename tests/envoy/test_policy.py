@@ -14,9 +14,9 @@ import pytest
 from agent.xds.access_logs import PATH
 from mesh.envoy.telemetry import LOG_KEY_HEADER
 from mesh.model.intention import MODE_KEY
-from tests.envoy.harness import GRPC_PORT, SETTINGS, envoys
 from tests.interop.envoy_logs import Backend
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.envoy.envoys import GRPC_PORT, SETTINGS, envoys
 from tests.support.gateways.istio_gateways import manifest
 from tests.support.host.needs import needs
 
@@ -163,7 +163,10 @@ def test_a_tap_shows_both_sides_and_the_denying_rule(mesh):
 
 def test_a_new_allow_and_a_restart_keep_a_connection_that_a_deny_ends(mesh):
     agent = mesh.agent
+    intend(agent, "db", {"Name": "web", "Action": "allow"})
     with connect(agent) as sock:
+        modified = shown(mesh, "db", "/stats?filter=listener_modified")
+        assert "listener_modified: " in modified
         intend(agent, "db", {"Name": "web", "Action": "allow"}, {"Name": "cart", "Action": "allow"})
         wait_until(lambda: "cart" in shown(mesh, "db", "/config_dump"), timeout_s=LIMIT_S)
         agent.kill()
@@ -171,7 +174,7 @@ def test_a_new_allow_and_a_restart_keep_a_connection_that_a_deny_ends(mesh):
         agent.wait_ready()
         intend(agent, "db", {"Name": "web", "Action": "allow"}, {"Name": "*", "Action": "allow"})
         wait_until(lambda: "/cart" not in shown(mesh, "db", "/config_dump"), timeout_s=LIMIT_S)
-        assert "listener_modified: 0" in shown(mesh, "db", "/stats?filter=listener_modified")
+        assert shown(mesh, "db", "/stats?filter=listener_modified") == modified
         assert echoes(sock)
         intend(agent, "db", {"Name": "web", "Action": "deny"})
         wait_until(lambda: not echoes(sock), timeout_s=LIMIT_S)
@@ -187,7 +190,7 @@ def test_the_graph_the_targets_and_the_dry_runs_include_envoy(mesh):
             status(agent, requested)
         with socket.create_connection((agent.address, DB), LIMIT_S) as sock:
             echoes(sock)
-        call_unserved(agent)  # the graph changes every 10 s, so this spares the next test a wait
+        call_unserved(agent)  # the graph changes every 10 s, so this spares another test a wait
         return read(agent, path, field)
 
     def targets():
@@ -270,6 +273,8 @@ def test_audit_mode_allows_a_request_and_logs_its_caller(mesh):
     wait_until(lambda: status(agent, "/204") == 204, timeout_s=LIMIT_S)
     line = "audit: GET /204 from web to api would have been denied by rule web=>api no permission matches"
     wait_until(lambda: line in agent.log.read_text(), timeout_s=LIMIT_S, why=agent.log.read_text)
+    agent.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
+    wait_until(lambda: status(agent, "/204") == 403, timeout_s=LIMIT_S)
 
 
 def test_envoy_writes_the_access_log_and_exports_spans(mesh):

@@ -5,13 +5,13 @@ import json
 import socket
 from pathlib import Path
 
-from tests.envoy.harness import GRPC_PORT, Envoy
 from tests.support.agents.processes import AgentProcess, wait_until
-from tests.support.host.needs import needs_history
+from tests.support.envoy.envoys import GRPC_PORT, Envoy
+from tests.support.host.needs import needs, needs_history
 from tests.support.peers.socket_peers import Application, get
 from tests.tools.record_release import checkout
 
-pytestmark = needs_history
+pytestmark = [needs_history, needs("envoy")]
 
 NOMAD = {"external-source": "nomad"}
 API_PORT = 8080

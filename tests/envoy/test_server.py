@@ -19,7 +19,7 @@ from agent.xds.ads import STREAMS_MAX
 from agent.xds.grpc import MESSAGE_BYTES_MAX
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
 from mesh.envoy.resources import CLUSTER, ENDPOINTS, LISTENER
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 from tests.support.envoy.envoy_peer import running
 from tests.support.envoy.xds_client import DELTA, XdsClient
 from tests.support.host.loopback import free_ports
@@ -37,10 +37,9 @@ def mesh(*arguments, cwd=None):
     return done.stdout + done.stderr
 
 
-@pytest.fixture(scope="module")
-def agent(tmp_path_factory):
-    """A server with ACLs, whose default token may do everything."""
-    folder = tmp_path_factory.mktemp("xds")
+@contextmanager
+def xds_server(folder):
+    """Run a server with ACLs, whose default token may do everything."""
     mesh("tls", "ca", "create", cwd=folder)
     mesh("tls", "cert", "create", "-server", cwd=folder)
     ca_file, cert_file, key_file = (str(folder / name) for name in PEM)
@@ -59,11 +58,17 @@ def agent(tmp_path_factory):
         register(agent, "idle", 21010)
         agent.register("builtin", APPLICATION, sidecar_port=21011)
         yield agent
-        assert agent.stop() == 0
+        assert agent.stop(timeout_s=READY_S) == 0
         assert "Traceback" not in agent.log.read_text(), agent.log.read_text()
     finally:
         agent.kill()
         agent.kill_workers()
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    with xds_server(tmp_path_factory.mktemp("xds")) as started:
+        yield started
 
 
 def register(agent, name, sidecar_port, *, port=APPLICATION, upstreams=None, **config):
@@ -112,13 +117,14 @@ def envoy(agent, service, folder):
         yield admin
 
 
-def test_the_first_connection_loads_protobuf(agent):
-    maps = Path(f"/proc/{agent.running.pid}/maps")
-    assert "_upb" not in maps.read_text()
-    with client_of(agent) as client:
-        client.subscribe("idle-sidecar-proxy", CLUSTER)
-        assert [one.name for one in client.receive().resources] == ["local_app"]
-    assert "_upb" in maps.read_text()
+def test_the_first_connection_loads_protobuf(tmp_path):
+    with xds_server(tmp_path) as agent:
+        maps = Path(f"/proc/{agent.running.pid}/maps")
+        assert "_upb" not in maps.read_text()
+        with client_of(agent) as client:
+            client.subscribe("idle-sidecar-proxy", CLUSTER)
+            assert [one.name for one in client.receive().resources] == ["local_app"]
+        assert "_upb" in maps.read_text()
 
 
 @pytest.mark.parametrize(

@@ -50,9 +50,12 @@ from tests.support.agents.workers import Authority, WorkerProcess
 from tests.support.envoy import envoy_peer
 from tests.support.envoy.envoy_static import serving
 from tests.support.host.loopback import free_ports, loopback_address
+from tests.support.host.needs import needs
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 from tests.support.peers.http2_peers import connect
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
+
+pytestmark = needs("envoy")
 
 HERE, WEST = Authority(), Authority("22222222-2222-3333-4444-555555555555")
 FORGER = Authority()  # another CA that signs for the local trust domain

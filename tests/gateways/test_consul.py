@@ -5,10 +5,14 @@ import json
 import ssl
 import subprocess
 import time
+from functools import partial
 
 import pytest
 
+from mesh.model.intention import MODE_KEY
 from tests.support.agents.processes import AgentProcess, cluster_of, wait_until
+from tests.support.agents.proxies import GATEWAY, WORKERS
+from tests.support.agents.proxy_fixtures import run_on
 from tests.support.credentials import issuers
 from tests.support.gateways.consul_gateways import api_gateway, http_route, rule
 from tests.support.gateways.gateway_agent import WAIT_S, GatewayMesh, gateway_mesh
@@ -27,7 +31,7 @@ def files(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def mesh(tmp_path_factory, files):
+def mesh(tmp_path_factory, files, proxies):
     settings = {"connect": {"certificate_dirs": [str(files)]}}
     with gateway_mesh(tmp_path_factory.mktemp("consul"), settings=settings) as running:
         running.apply({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
@@ -36,6 +40,8 @@ def mesh(tmp_path_factory, files):
         running.apply(terminating())
         running.addresses["out"] = loopback_address()
         assert "Listening on" in running.command("gateway", "out", "-address", running.addresses["out"])
+        running.on_gateway = partial(proxies.start_gateway, running.agent)
+        running.on_gateway("out")
         yield running
 
 
@@ -66,6 +72,7 @@ def mesh_trust(mesh):
     return ssl.create_default_context(cadata=roots[0]["RootCert"])
 
 
+@run_on(WORKERS, GATEWAY)
 def test_connect_expose_leads_to_a_listener_and_tls_serves_the_leaf_with_its_host_names(mesh):
     mesh.gateway("front", kind="ingress-gateway")
     mesh.command("connect", "expose", "-ingress-gateway=front", "-service=web", "-port=8000", "-protocol=http")
@@ -78,6 +85,7 @@ def test_connect_expose_leads_to_a_listener_and_tls_serves_the_leaf_with_its_hos
     assert "Hostname mismatch" in mesh.request(8000, host="other.test", tls=mesh_trust(mesh)).body
 
 
+@run_on(WORKERS, GATEWAY)
 def test_an_api_gateway_applies_a_backends_router_and_each_rules_jwt_requirement(mesh):
     ca, keys = ExternalCa(), {"Local": {"JWKS": base64.b64encode(issuers.jwks().encode()).decode()}}
     certificate = ca.issue("shop.test")
@@ -107,6 +115,7 @@ def test_an_api_gateway_applies_a_backends_router_and_each_rules_jwt_requirement
     assert statuses == [401, 403, 200]
 
 
+@run_on(WORKERS, GATEWAY)
 def test_a_terminating_gateway_enforces_intentions_and_selects_subsets(mesh):
     with ExternalServer(name="v1") as old, ExternalServer(name="v2") as new:
         external(mesh, "billing", old, instance="a", version="1")
@@ -141,6 +150,7 @@ def test_a_terminating_gateway_enforces_intentions_and_selects_subsets(mesh):
         ]
 
 
+@run_on(WORKERS, GATEWAY)
 def test_a_tcp_service_is_closed_to_a_denied_caller(mesh):
     with ExternalServer() as server:
         destination = {"Addresses": [server.address], "Port": server.port}
@@ -152,6 +162,7 @@ def test_a_tcp_service_is_closed_to_a_denied_caller(mesh):
         mesh.wait(until=0, **call)
 
 
+@run_on(WORKERS, GATEWAY)
 def test_tls_verifies_the_name_and_follows_replaced_files_and_the_host_is_rewritten(mesh, files):
     ca = ExternalCa()
 
@@ -176,6 +187,53 @@ def test_tls_verifies_the_name_and_follows_replaced_files_and_the_host_is_rewrit
         mesh.apply(terminating(link | {"CAFile": f"{files}/missing.pem"}))
         assert mesh.wait_output("missing.pem", "out")["Status"] == "warning"
         assert {first[0] for first in server.first_bytes} == {0x16}  # never plaintext
+
+
+def read(agent, path, field):
+    return json.loads(agent.get(path) or b"{}").get(field, ())
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+@run_on(GATEWAY)
+def test_a_terminating_gateway_reports_the_denied_and_audited_callers_of_a_linked_service(mesh, protocol):
+    agent, service, source = mesh.agent, f"ledger-{protocol}", f"clerk-{protocol}"
+    defaults = {"Kind": "service-defaults", "Name": service, "Protocol": protocol}
+    with ExternalServer() as server:
+        external(mesh, service, server)
+        agent.intend(source, service, "deny")
+        mesh.apply(defaults, terminating({"Name": service}))
+        call = caller(mesh, source, service)
+
+        def has_counted(outcome):
+            mesh.request(**call)
+            found = [one for one in read(agent, "/v1/connect/edges", "Services") if one["Service"] == service]
+            return any(edge[outcome] and edge["Source"] == source for one in found for edge in one["Edges"])
+
+        wait_until(lambda: has_counted("Denied"), timeout_s=WAIT_S, why=agent.log.read_text)
+        mesh.apply(defaults | {"Meta": {MODE_KEY: "audit"}})
+        line = f"from {source} to {service} would have been denied by rule {source}=>{service} deny"
+        wait_until(
+            lambda: has_counted("Allowed") and line in agent.log.read_text(), timeout_s=WAIT_S, why=agent.log.read_text
+        )
+
+
+@pytest.mark.parametrize(("protocol", "call"), [("http", "GET /"), ("tcp", "a connection")])
+@run_on(GATEWAY)
+def test_an_edge_gateway_logs_audited_calls(mesh, protocol, call):
+    name, backend = f"door-{protocol}", f"behind-{protocol}"
+    mesh.apply({"Kind": "service-defaults", "Name": backend, "Protocol": protocol})
+    mesh.backend(backend)
+    mesh.gateway(name, kind="ingress-gateway", app=name)
+    service = {"Name": backend, "Hosts": ["*"] if protocol == "http" else []}
+    listener = {"Port": 8001, "Protocol": protocol, "Services": [service]}
+    metadata = {"name": name, "annotations": {"istio.io/dry-run": "true"}}
+    spec = {"selector": {"matchLabels": {"app": name}}, "action": "DENY", "rules": [{}]}
+    mesh.apply(
+        {"Kind": "ingress-gateway", "Name": name, "Listeners": [listener]},
+        {"apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy", "metadata": metadata, "spec": spec},
+    )
+    line = f"audit: {call} from plaintext to {name} would have been denied"
+    mesh.wait(8001, until=lambda one: one.status == 200 and line in mesh.agent.log.read_text())
 
 
 def test_a_gateway_stands_only_for_services_that_its_token_may_write(tmp_path):
@@ -206,6 +264,7 @@ def test_a_gateway_stands_only_for_services_that_its_token_may_write(tmp_path):
 
 
 @pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b"])
+@run_on(WORKERS)
 def test_a_sidecar_of_an_earlier_release_calls_through_a_terminating_gateway(mesh, tmp_path, release):
     flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
     old = AgentProcess(f"old-{release}", tmp_path, *flags, checkout=checkout(release))

@@ -6,10 +6,13 @@ import json
 import ssl
 
 import pytest
+import trio
 
 from mesh.errors import ConfigError
 from mesh.resources.istio.binding import ISTIO_GATEWAY
-from tests.support.gateways.gateway_agent import gateway_mesh
+from tests.support.agents.proxies import GATEWAY, WORKERS
+from tests.support.agents.proxy_fixtures import run_on
+from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh
 from tests.support.gateways.istio_gateways import (
     SELECTOR,
     client_context,
@@ -23,7 +26,7 @@ from tests.support.gateways.istio_gateways import (
 )
 from tests.support.host.loopback import loopback_address
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
-from tests.support.resources.field_table import Row, failures, uncovered
+from tests.support.resources.field_table import Row, failures, manifest, uncovered
 
 HOST, OTHER_HOST = "a.example.test", "b.example.test"
 CA, CLIENT_CA, OTHER_CA = ExternalCa(), ExternalCa("clients"), ExternalCa("others")
@@ -68,7 +71,7 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def settled(tmp_path_factory, folder):
+def settled(tmp_path_factory, folder, proxies):
     settings = {"connect": {"certificate_dirs": [str(folder)]}}
     with gateway_mesh(tmp_path_factory.mktemp("istio"), settings=settings) as mesh:
         mesh.gateway("ingress", namespace="istio-system", **SELECTOR)
@@ -87,6 +90,7 @@ def settled(tmp_path_factory, folder):
         with ExternalServer(SERVING, address=secure, port=8080):
             mesh.wait(80)
             assert mesh.wait(443, host=HOST, tls=client_context(CA)).received["sni"] == HOST
+            proxies.start_gateway(mesh.agent, "ingress")
             yield Settled(mesh)
 
 
@@ -158,5 +162,17 @@ def test_every_supported_field_has_a_row(folder):
     assert uncovered(ISTIO_GATEWAY, rows(folder)) == set()
 
 
+@run_on(WORKERS)
 async def test_every_field_takes_effect(settled, folder):
     assert await failures(settled, ISTIO_GATEWAY, rows(folder)) == []
+
+
+@run_on(GATEWAY)
+async def test_every_field_of_istios_gateway_takes_effect(settled, folder):
+    """Envoy activates each listener when its own secrets and routes have arrived, so the result is awaited."""
+    for row in rows(folder):
+        await settled.apply(manifest(ISTIO_GATEWAY, row.spec))
+        deadline = trio.current_time() + WAIT_S
+        while (found := await row.probe(settled)) != row.expected:
+            assert trio.current_time() < deadline, (row.spec, found)
+            await trio.sleep(0.02)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
-from tests.support.agents.proxies import Proxies
+from tests.support.agents.proxies import CALLEE, CALLER, Proxies
 from tests.support.peers.socket_peers import Application, get
 
 APP_PORT, ECHO_PORT = 8080, 8081
@@ -29,7 +29,7 @@ class Meshed:
         """Registers everything, and waits until each instance has answered `web`."""
         for name in ("web", "api"):
             self.web.put("/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
-        caller, callee = map(self.proxies.registration, ("caller", "callee"))
+        caller, callee = map(self.proxies.registration, (CALLER, CALLEE))
         for agent in self.api_on:
             agent.register("api", APP_PORT, sidecar_port=API_SIDECAR_PORT, proxy=callee)
         self.api_on[-1].register("echo", ECHO_PORT, sidecar_port=ECHO_SIDECAR_PORT, proxy=callee)

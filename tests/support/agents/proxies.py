@@ -1,4 +1,4 @@
-"""The proxies that carry an end-to-end test's traffic. The trials in tests/envoy put Envoy in their place."""
+"""The proxies that carry an end-to-end test's traffic. `proxy_fixtures` selects them."""
 
 import json
 import re
@@ -8,20 +8,36 @@ from tests.support.agents.processes import AgentProcess
 
 Instance = tuple[AgentProcess, str]  # a service ID on an agent
 
+WORKERS = "workers"  # the built-in proxy in every role
+CALLER, CALLEE, GATEWAY = "caller", "callee", "gateway"  # Envoy in this role, and the built-in proxy in the others
+BOTH = "both"  # Envoy as caller and callee
+
 
 class Proxies:
     """The built-in proxies, which run in their agents' workers."""
+
+    name = WORKERS
+
+    def is_envoy(self, role: str) -> bool:
+        """Return whether Envoy is the `CALLER`, the `CALLEE` or the `GATEWAY`."""
+        return False
 
     def agent_settings(self) -> Mapping[str, object]:
         """Return the settings that an agent without -dev needs for these proxies."""
         return {}
 
     def registration(self, role: str) -> Mapping[str, object]:
-        """Return the `proxy` fields for the sidecar of a "caller" or a "callee"."""
-        return {}
+        """Return the `proxy` fields for the sidecar of a `CALLER` or a `CALLEE`."""
+        return {"config": {"owner": "external"}} if self.is_envoy(role) else {}
 
     def start(self, callers: Iterable[Instance] = (), callees: Iterable[Instance] = (), *, token: str = "") -> None:
         """Run the sidecars of these registered instances. Agents start their workers themselves."""
+
+    def start_gateway(self, agent: AgentProcess, name: str) -> None:
+        """Run this registered gateway."""
+
+    def check(self) -> None:
+        """Check the proxies after a test."""
 
     def pid(self, agent: AgentProcess, instance: str) -> int:
         """Return the newest process that runs the instance's sidecar, or 0."""

@@ -2,39 +2,31 @@
 
 import http.client
 import json
-import os
 import subprocess
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from types import ModuleType
-
-import pytest
 
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
 from tests.support.agents.processes import AgentProcess, wait_until
-from tests.support.agents.proxies import Instance, Proxies
+from tests.support.agents.proxies import BOTH, CALLEE, CALLER, GATEWAY, Instance, Proxies
 from tests.support.host.loopback import free_ports
 
 GRPC_PORT = 8502
 SETTINGS = {"ports": {"grpc": GRPC_PORT}}  # for agents without -dev
-SIDES = ("caller", "both", "callee")  # that Envoy runs; in this order, each Envoy starts once
-# For the trials that would take too long on every side. ENVOY_ALL_SIDES=1 runs them on every side too.
-SOME_SIDES = SIDES if os.environ.get("ENVOY_ALL_SIDES") else ("both",)
-READY_S = 60.0
 
 
 class Envoy:
     """The Envoy of one service instance or gateway."""
 
     def __init__(self, agent: AgentProcess, instance: str, folder: Path, token: str = "") -> None:
-        self._query = f"?token={token}" if token else ""
-        registered = json.loads(agent.get(f"/v1/agent/service/{instance}{self._query}"))
+        query = f"?token={token}" if token else ""
+        registered = json.loads(agent.get(f"/v1/agent/service/{instance}{query}"))
         self.agent, self.proxy_id = agent, instance if registered.get("Kind") else f"{instance}-sidecar-proxy"
         self.log = folder / f"envoy-{agent.name}-{instance}.log"
         self._admin = agent.address, free_ports(1)[0]
         service = registered["Service"]
-        self._assign("external")
+        agent.put(f"/v1/agent/proxy/owner/{self.proxy_id}{query}", {"Owner": "external"})
         address = AgentAddress(host=agent.address, port=GRPC_PORT)
         arguments = BootstrapArguments(
             proxy_id=self.proxy_id, service=service, agent=address, admin=self._admin, token=token
@@ -53,9 +45,6 @@ class Envoy:
         """The ID of its process, or 0 if that has ended."""
         return self._process.pid if self._process.poll() is None else 0
 
-    def _assign(self, owner: str) -> None:
-        self.agent.put(f"/v1/agent/proxy/owner/{self.proxy_id}{self._query}", {"Owner": owner})
-
     def admin(self, path: str) -> str:
         """Return a page of the admin interface, or "" if it is not served."""
         with suppress(OSError), closing(http.client.HTTPConnection(*self._admin, timeout=20)) as connection:
@@ -69,7 +58,7 @@ class Envoy:
             assert self._process.poll() is None, self.log.read_text()
             return bool(self.admin("/ready"))
 
-        wait_until(is_ready, timeout_s=READY_S, why=self.log.read_text)
+        wait_until(is_ready, why=self.log.read_text)
 
     def rejections(self) -> list[str]:
         """Return the counters of NACKs that are not 0."""
@@ -91,10 +80,6 @@ class Envoy:
         self._process.kill()
         self._process.wait()
 
-    def give_back(self) -> None:
-        self.kill()
-        self._assign("worker")
-
 
 class Envoys:
     """The running Envoys of a test module."""
@@ -103,24 +88,20 @@ class Envoys:
         self._folder = folder
         self.running: dict[Instance, Envoy] = {}
 
-    def run(self, instances: Iterable[Instance], token: str = "") -> None:
-        """Have Envoy run the sidecars of exactly these instances. The workers get the others back."""
-        wanted = list(instances)
-        for one in self.running.keys() - wanted:
-            self.running.pop(one).give_back()
-        for one in wanted:
+    def start(self, instances: Iterable[Instance], token: str = "") -> None:
+        """Start an Envoy for each of these instances that has none."""
+        for one in instances:
             if one not in self.running:
                 self.running[one] = Envoy(*one, self._folder, token)
+
+    def wait_ready(self) -> None:
         for envoy in self.running.values():
             envoy.wait_ready()
 
-    def add(self, agent: AgentProcess, instance: str) -> None:
-        """Have Envoy run this instance's proxy too."""
-        self.run({*self.running, (agent, instance)})
-
-    def run_side(self, side: str, callers: Iterable[Instance], callees: Iterable[Instance]) -> None:
-        """Have Envoy run one of `SIDES`."""
-        self.run(_on_side(side, callers, callees))
+    def run(self, instances: Iterable[Instance]) -> None:
+        """Start Envoys, and wait until all are ready."""
+        self.start(instances)
+        self.wait_ready()
 
     def assert_no_nacks(self) -> None:
         for envoy in self.running.values():
@@ -128,19 +109,33 @@ class Envoys:
 
 
 class EnvoyProxies(Proxies):
-    """Envoy on one of `SIDES`, and the built-in proxy on the other."""
+    """Envoy in one role or on both sides of a call, and the built-in proxy everywhere else."""
 
-    def __init__(self, group: Envoys, side: str) -> None:
-        self.envoys, self.side = group, side
+    def __init__(self, group: Envoys, name: str) -> None:
+        self.envoys, self.name = group, name
+
+    def is_envoy(self, role: str) -> bool:
+        return self.name == role or (self.name == BOTH and role != GATEWAY)
 
     def agent_settings(self) -> Mapping[str, object]:
         return SETTINGS
 
-    def registration(self, role: str) -> Mapping[str, object]:
-        return {"config": {"owner": "external"}} if self.side in (role, "both") else {}
-
     def start(self, callers: Iterable[Instance] = (), callees: Iterable[Instance] = (), *, token: str = "") -> None:
-        self.envoys.run([*self.envoys.running, *_on_side(self.side, callers, callees)], token)
+        for role, instances in ((CALLER, callers), (CALLEE, callees)):
+            if self.is_envoy(role):
+                self.envoys.start(instances, token)
+        self.envoys.wait_ready()
+
+    def start_gateway(self, agent: AgentProcess, name: str) -> None:
+        if self.is_envoy(GATEWAY):
+            self.envoys.run([(agent, name)])
+
+    def check(self) -> None:
+        """Check for NACKs. Let drains end first, so that they close no connection of the next test."""
+        running = self.envoys.running.values()
+        assert running
+        wait_until(lambda: not any(envoy.is_draining() for envoy in running))
+        self.envoys.assert_no_nacks()
 
     def pid(self, agent: AgentProcess, instance: str) -> int:
         envoy = self.envoys.running.get((agent, instance))
@@ -154,7 +149,7 @@ class EnvoyProxies(Proxies):
             if envoy.agent is agent:
                 envoy.kill()
                 envoy.start()
-        self.start()
+        self.envoys.wait_ready()
 
     def has_intermediate(self, agent: AgentProcess, service: str) -> bool:
         envoy = self.envoys.running.get((agent, service))
@@ -173,17 +168,6 @@ class EnvoyProxies(Proxies):
         return count == 1 and f"from {source} to {service} would have been denied" in agent.log.read_text()
 
 
-def _on_side(side: str, callers: Iterable[Instance], callees: Iterable[Instance]) -> list[Instance]:
-    return [*(() if side == "callee" else callers), *(() if side == "caller" else callees)]
-
-
-def all_tests(module: ModuleType, *, without: Mapping[str, str]) -> dict[str, object]:
-    """Return a module's tests in their order, for a trial's `globals()`. `without` has the reason for each omission."""
-    found = {name: test for name, test in vars(module).items() if name.startswith("test_")}
-    assert without.keys() <= found.keys()
-    return {name: test for name, test in found.items() if name not in without}
-
-
 @contextmanager
 def envoys(folder: Path) -> Iterator[Envoys]:
     """Yield an empty group of Envoys. They end with the block."""
@@ -193,8 +177,3 @@ def envoys(folder: Path) -> Iterator[Envoys]:
     finally:
         for envoy in made.running.values():
             envoy.kill()
-
-
-def on_sides(sides: Iterable[str]) -> list[pytest.MarkDecorator]:
-    """Return the `pytestmark` of a trial whose tests use the fixture `proxies`."""
-    return [pytest.mark.parametrize("proxies", sides, indirect=True), pytest.mark.usefixtures("checked_proxies")]

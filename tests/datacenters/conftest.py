@@ -1,0 +1,3 @@
+"""Fixtures of the federation and peering tests."""
+
+from tests.support.agents.proxy_fixtures import checked_proxies, proxies  # noqa: F401
