@@ -1,5 +1,7 @@
 """Entry point of `mesh` and `python -m agent`."""
 
+import atexit
+import gc
 import sys
 
 _INTERRUPTED_STATUS = 130  # 128 + SIGINT, as shells report it
@@ -7,10 +9,16 @@ _INTERRUPTED_STATUS = 130  # 128 + SIGINT, as shells report it
 
 def main() -> None:
     """Run the command line. Ctrl-C exits without a traceback, even during imports."""
+    atexit.register(gc.freeze)  # the interpreter's last collections would delay the exit by seconds on a busy host
     try:
-        from agent.cli.main import main as run_command
+        from agent.system.imports import gc_paused, hidden_modules
 
-        run_command()
+        with hidden_modules("httpx._main"):  # httpx's own command line, which imports rich and pygments
+            with gc_paused():
+                from agent.cli import main as cli
+
+                cli.import_command(sys.argv[1:])
+            cli.main()
     except KeyboardInterrupt:
         sys.exit(_INTERRUPTED_STATUS)
 

@@ -74,6 +74,12 @@ def cli() -> None:
     """
 
 
+def import_command(arguments: list[str]) -> None:
+    """Import the module of the command that `arguments` start with, if there is such a command."""
+    if arguments and arguments[0] in COMMANDS:
+        importlib.import_module(COMMANDS[arguments[0]].module)
+
+
 def main() -> None:
     """Run the command given on the command line and exit with its status. Raise KeyboardInterrupt on Ctrl-C."""
     _open_missing_streams()

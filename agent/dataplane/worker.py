@@ -4,6 +4,12 @@ A worker receives its configuration on the control socket (`control`), and keeps
 `--exit-with-agent` it drains and exits instead. With several control sockets, it forks one worker for each.
 """
 
+import atexit
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until `fork_workers`: imports create many objects and almost no garbage
+
 import logging
 import os
 import random
@@ -285,4 +291,5 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    atexit.register(gc.freeze)  # skips the interpreter's last collections
     sys.exit(main(sys.argv[1:]))

@@ -30,7 +30,7 @@ BODY_BYTES_MAX = 64 * 1024  # of a direct response; Envoy's limit is 4 KiB
 WEIGHTS_MAX = 2**32 - 1  # Envoy's limit on the sum of the weights
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")  # RFC 9110 5.6.2
-_VALUE = re.compile(r"[\t\x20-\x7e\x80-\uffff]*")
+_VALUE = re.compile(r"[^\x00-\x08\n-\x1f\x7f\U00010000-\U0010ffff]*")  # the allowed range is slow to compile
 _DOMAIN = re.compile(r"\*|\*?[A-Za-z0-9_.-]+|[A-Za-z0-9_.-]+\*|\[[0-9A-Fa-f:.]+\]")
 _HOST = re.compile(r"(?:[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?")
 _PORT = re.compile(r":[0-9]*$")

@@ -1,7 +1,9 @@
 """The CLI's client for an agent's HTTP API. Every failure becomes an error message with a suggested next step."""
 
+import importlib
 import os
 import ssl
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -14,6 +16,7 @@ import httpx
 from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.signals import ended_by_reader
 from agent.parsing.saved_text import saved_text
+from agent.system.imports import hidden_modules
 
 _CONNECT_TIMEOUT_S = 5.0
 # A write may wait for an election (7 s at the server) and `join` for several unreachable addresses.
@@ -337,6 +340,7 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> h
     name, _, password = ("" if prefix else os.environ.get("CONSUL_HTTP_AUTH", "")).partition(":")
     token = acl_token(prefix)
     server_name = setting(f"{prefix}tls-server-name").partition(":")[0]  # it may be an address
+    _import_httpcore()
     try:
         http = httpx.Client(
             base_url=base_url,
@@ -353,6 +357,16 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> h
     except (httpx.InvalidURL, httpx.UnsupportedProtocol, ValueError) as error:
         raise click.BadParameter(f"{address!r} is not a valid address: {error}", param_hint=flag) from error
     return http
+
+
+def _import_httpcore() -> None:
+    """Import httpx's transport without its support for async and HTTP/2, which would add half to a command's CPU time.
+
+    A program that has imported Trio may need that support, so it gets the whole library.
+    """
+    if "trio" not in sys.modules:
+        with hidden_modules("anyio", "h2", "trio"):
+            importlib.import_module("httpcore")
 
 
 def setting(name: str) -> str:

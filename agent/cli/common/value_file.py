@@ -1,16 +1,20 @@
-"""Values that a command reads from a file or from standard input."""
+"""Values that a command reads from a file or from standard input.
+
+The parsers are imported on use, because most commands of a group read no file.
+"""
 
 import re
 import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from agent.cli.common.client import Api, Json
-from agent.config import documents
-from agent.config.documents import Document
 from mesh.errors import ConfigError
+
+if TYPE_CHECKING:
+    from agent.config.documents import Document
 
 T = TypeVar("T")
 
@@ -35,10 +39,12 @@ def read_value(api: Api, file: str) -> Json:
 
     The file's extension selects the format. The default is HCL, which includes JSON.
     """
+    from agent.config import documents
+
     return cast(Json, _parsed(api, file, documents.read_value))
 
 
-def read_document(api: Api, file: str) -> Document:
+def read_document(api: Api, file: str) -> "Document":
     """Parse a file, or standard input for `-`, into a Document, which records line numbers for error messages.
 
     Exit with an error if the input is unreadable or invalid, or if its top level is not a single object.
@@ -46,11 +52,13 @@ def read_document(api: Api, file: str) -> Document:
     return _parsed(api, file, _consul_document)
 
 
-def _consul_document(data: bytes, name: str, suffix: str) -> Document:
+def _consul_document(data: bytes, name: str, suffix: str) -> "Document":
     """Parse the contents of a Consul-style configuration file. Raise ConfigError if they are invalid.
 
     If the file is a Kubernetes-style manifest instead, the error suggests `mesh apply`.
     """
+    from agent.config import documents
+
     try:
         document = documents.read_text(data, name, suffix)
     except ConfigError:
@@ -69,6 +77,8 @@ def _reject_resources(name: str, api_versions: list[str]) -> None:
 
 
 def _parsed(api: Api, file: str, parse: Callable[[bytes, str, str], T]) -> T:
+    from agent.config import documents
+
     data = _read(api, file)
     suffix = documents.suffix_of(Path(file))
     if suffix not in documents.FORMATS:

@@ -1,6 +1,5 @@
 """`mesh k8s node` and `mesh k8s sidecar`."""
 
-import gc
 import ipaddress
 import os
 import secrets
@@ -69,26 +68,28 @@ def _run(
 ) -> None:
     from agent.system.capabilities import withhold_from_children
     from agent.system.first_process import leave_to_child
+    from agent.system.imports import gc_paused
 
     url, ca_pem, address = _variable("MESH_CONTROLLER_URL"), _variable("MESH_CONTROLLER_CA"), _pod_address()
     leave_to_child()
     withhold_from_children()
-    gc.disable()  # imports create no garbage, so collecting would only slow the start
-    import trio
+    with gc_paused():
+        import trio
 
-    from agent.cli.local.run_agent import read_configuration
-    from agent.kubernetes.proxy.program import Settings, run_program
-    from agent.system.garbage import THOROUGH_EVERY, Idle, survivors_spared
-    from agent.system.runtime import Runtime
-    from mesh.errors import ConfigError
-    from mesh.kubernetes.injection.probes import PROBES_VARIABLE
+        from agent.cli.local.run_agent import read_configuration
+        from agent.kubernetes.proxy.program import Settings, run_program
+        from agent.system.garbage import THOROUGH_EVERY, Idle, survivors_spared
+        from agent.system.runtime import Runtime
+        from mesh.errors import ConfigError
+        from mesh.kubernetes.injection.probes import PROBES_VARIABLE
+
+        role = _role(run_dir)
 
     def read_config(own: tuple[Path, ...]) -> "AgentConfig":
         return read_configuration((*own, *files), None, hcl, {"log-level": log_level}, lenient=False)
 
-    app_probes, role = os.environ.get(PROBES_VARIABLE, ""), _role(run_dir)
+    app_probes = os.environ.get(PROBES_VARIABLE, "")
     settings = Settings(url, ca_pem, token_file, address, data_dir, workers, read_config, app_probes)
-    gc.enable()
     status = 1
     try:
         with survivors_spared(offset=secrets.randbelow(THOROUGH_EVERY)):

@@ -1,7 +1,5 @@
 """`mesh agent`: loads the configuration from flags and files, and runs the agent."""
 
-import atexit
-import gc
 import secrets
 import sys
 from collections.abc import Callable, Mapping
@@ -18,6 +16,7 @@ from agent.config.documents import FORMATS
 from agent.parsing.notices import collected
 from agent.system.capabilities import withhold_from_children
 from agent.system.first_process import leave_to_child
+from agent.system.imports import gc_paused
 
 
 def _option(flag: Flag) -> click.Option:
@@ -62,15 +61,14 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
     # Imported here, because `mesh agent -help` and usage errors need no event loop.
     leave_to_child()
     withhold_from_children()
-    gc.disable()  # imports create no garbage, so collecting would only slow the start
-    import trio
+    with gc_paused():
+        import trio
 
-    from agent.app import run_agent
-    from agent.system.garbage import THOROUGH_EVERY, Idle, survivors_spared
-    from agent.system.runtime import Runtime
-    from mesh.errors import ConfigError
+        from agent.app import run_agent
+        from agent.system.garbage import THOROUGH_EVERY, Idle, survivors_spared
+        from agent.system.runtime import Runtime
+        from mesh.errors import ConfigError
 
-    gc.enable()
     try:
         read = partial(read_configuration, config_paths, config_format, hcl, flags)
         with survivors_spared(offset=secrets.randbelow(THOROUGH_EVERY)):
@@ -78,7 +76,6 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
     except ConfigError as error:
         click.echo(f"mesh agent: {error}", err=True)
         status = 1
-    atexit.register(gc.freeze)  # the interpreter's last collections would delay the exit by seconds on a busy host
     sys.exit(status)
 
 

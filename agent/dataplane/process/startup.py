@@ -35,8 +35,8 @@ def fork_workers(controls: Sequence[Path], lifelines: Sequence[int]) -> tuple[Pa
     The processes share the loaded program, which is two thirds of a worker's memory. Each writes its process ID to its
     lifeline, a pipe that stays open until it exits.
     """
-    gc.collect()
     gc.freeze()  # the next collection would write to every object, and each page written to is copied
+    gc.enable()
     forked: set[int] = set()
     own = 0
     for number in range(1, len(controls)):

@@ -1,0 +1,104 @@
+"""What a process imports when it starts, and how it uses the garbage collector meanwhile."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from agent.system.imports import hidden_modules
+
+ROOT = Path(__file__).parents[2]
+
+# Runs the module of the first argument as `python -m` does, and prints a report as the last line.
+REPORTER = """
+import atexit, gc, json, runpy, sys
+
+def count(phase, _):
+    global collections
+    collections += phase == "start"
+
+def report():
+    modules = [name for name, module in sys.modules.items() if module is not None]
+    print(json.dumps({"modules": modules, "collections": collections, "is_gc_enabled": gc.isenabled()}))
+
+collections = 0
+gc.callbacks.append(count)
+atexit.register(report)
+del sys.argv[0]
+runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+"""
+COLLECTIONS_MAX = 25  # with the collector running, the imports of each of these programs cause 40 to 160
+
+UNUSED_BY_CLIENTS = {"anyio", "h2", "pygments", "rich", "trio"}
+PARSERS = {"agent.config", "agent.definitions", "cryptography", "mesh.resources", "yaml"}
+
+
+def run(module, *arguments):
+    """Run a program that fails early. Return its report and its standard error."""
+    command = [sys.executable, "-c", REPORTER, module, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, stdin=subprocess.DEVNULL)
+    return json.loads(result.stdout.splitlines()[-1]), result.stderr
+
+
+@pytest.mark.parametrize(
+    ("command", "unwanted"),
+    [
+        ("members", UNUSED_BY_CLIENTS | PARSERS),
+        ("kv get key", UNUSED_BY_CLIENTS | PARSERS),
+        ("intention list", UNUSED_BY_CLIENTS | PARSERS),
+        ("acl token list", UNUSED_BY_CLIENTS | PARSERS),
+        ("config list -kind=service-defaults", UNUSED_BY_CLIENTS),
+        ("explain -from=web -to=api", UNUSED_BY_CLIENTS),
+    ],
+    ids=["members", "kv", "intention", "acl", "config", "explain"],
+)
+def test_a_command_imports_only_what_it_needs(tmp_path, monkeypatch, command, unwanted):
+    monkeypatch.setenv("MESH_HTTP_ADDR", f"unix://{tmp_path}/none")
+    report, errors = run("agent", *command.split())
+    assert "cannot connect to the agent" in errors
+    assert not unwanted & set(report["modules"])
+    assert report["collections"] < COLLECTIONS_MAX
+    assert report["is_gc_enabled"]
+
+
+def test_an_agent_is_imported_without_garbage_collections():
+    report, errors = run("agent", "agent")
+    assert "mesh agent: " in errors
+    assert "agent.app" in report["modules"]
+    assert report["collections"] < COLLECTIONS_MAX
+    assert report["is_gc_enabled"]
+
+
+def test_a_worker_is_imported_without_garbage_collections(tmp_path):
+    (tmp_path / "file").touch()
+    report, errors = run("agent.dataplane.worker", "--control", str(tmp_path / "file/worker.sock"))
+    assert "worker.sock" in errors
+    assert report["collections"] < COLLECTIONS_MAX
+    assert report["is_gc_enabled"]
+
+
+def test_a_command_that_uses_trio_can_also_use_an_asynchronous_http_client(tmp_path):
+    code = f"""
+import click, httpx, trio
+from agent.cli.common.client import http_client
+
+with click.Context(click.Command("any")):
+    http_client("unix://{tmp_path}/none", 1.0)
+client = httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(uds="{tmp_path}/none", http2=True, verify=False))
+trio.run(client.get, "http://localhost/")
+"""
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
+    assert result.stderr.splitlines()[-1].startswith("httpx.ConnectError")
+
+
+def test_a_module_is_hidden_only_in_the_context_and_only_if_it_is_not_imported_yet(tmp_path, monkeypatch):
+    (tmp_path / "optional_library.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    with hidden_modules("optional_library", "json"):
+        assert __import__("json") is json
+        with pytest.raises(ImportError):
+            __import__("optional_library")
+    assert sys.modules["json"] is json
+    assert __import__("optional_library") is sys.modules.pop("optional_library")
