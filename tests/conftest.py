@@ -1,5 +1,6 @@
 """Settings and hooks for all tests."""
 
+import gc
 import os
 import sys
 from collections.abc import Generator
@@ -15,9 +16,12 @@ sys.path.append(str(TESTS.parent))
 # The programs that `.ci/install` provides.
 os.environ["PATH"] = f"{TESTS.parent / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
 
+# Collected tests are millions of long-lived objects, which the default threshold would have scanned again and again.
+gc.set_threshold(50_000)
+
 # On a busy machine an example may take any time; what must not take long is bounded by the tests themselves.
 # The first draw in a new checkout also builds Hypothesis' caches, which counts toward `too_slow`.
-settings.register_profile("mesh", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("mesh", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("mesh")
 
 # The markers of the suites other than `unit`. Each is also a folder, except `examples`.

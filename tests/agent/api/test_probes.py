@@ -9,6 +9,8 @@ import pytest
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.e2e
+
 PROBE_PORT = 8505
 
 

@@ -507,12 +507,18 @@ def without_date(received: bytes) -> bytes:
     return b"\n".join(line for line in received.split(b"\n") if not line.startswith(b"Date:"))
 
 
+@pytest.fixture(scope="module")
+def whole_response():
+    return run_bytes([GOOD])
+
+
 @given(st.lists(st.integers(0, len(GOOD)), max_size=8))
-def test_chunking_of_the_input_does_not_matter(cuts):
+def test_chunking_of_the_input_does_not_matter(whole_response, cuts):
     edges = [0, *sorted(cuts), len(GOOD)]
     pieces = [GOOD[start:end] for start, end in pairwise(edges) if start < end]
-    assert without_date(run_bytes(pieces)) == without_date(run_bytes([GOOD]))
-    assert run_bytes(pieces).count(b"HTTP/1.1 200 OK") == 4
+    received = run_bytes(pieces)
+    assert without_date(received) == without_date(whole_response)
+    assert received.count(b"HTTP/1.1 200 OK") == 4
 
 
 @given(st.integers(0, len(GOOD) - 1), st.binary(max_size=6), st.integers(0, 6))

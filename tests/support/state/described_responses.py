@@ -79,10 +79,21 @@ class Description:
         assert not problems, f"{where} is not as described: {problems}"
 
 
+_descriptions: dict[tuple, Description] = {}
+
+
+def _description_of(routes: Sequence[Route]) -> Description:
+    """Describe each set of routes once, because that takes much longer than a typical test."""
+    key = tuple((route.method, route.pattern) for route in routes)
+    if key not in _descriptions:
+        _descriptions[key] = Description(json.loads(json.dumps(OpenApi(routes).document)))
+    return _descriptions[key]
+
+
 @asynccontextmanager
 async def client_of(server: HttpServer, routes: Sequence[Route]) -> AsyncIterator[httpx.AsyncClient]:
     """A client of a server that listens; whatever these routes answer it must be as they are described."""
-    description = Description(json.loads(json.dumps(OpenApi(routes).document)))
+    description = _description_of(routes)
 
     async def check(response: httpx.Response) -> None:
         body = await response.aread() if "content-length" in response.headers else None
@@ -91,7 +102,8 @@ async def client_of(server: HttpServer, routes: Sequence[Route]) -> AsyncIterato
 
     host, port = server.addresses[0]
     hooks = {"response": [check]}
+    # The server has no TLS. With `verify`, each client would load the system's CA certificates.
     async with httpx.AsyncClient(
-        base_url=f"http://{host}:{port}", trust_env=False, timeout=30, event_hooks=hooks
+        base_url=f"http://{host}:{port}", trust_env=False, verify=False, timeout=30, event_hooks=hooks
     ) as http:
         yield http
