@@ -148,7 +148,7 @@ class Bootstrapper:
 
     def _begin(self, candidates: tuple[str, ...]) -> None:
         voters = [server for server in map(self._servers.get, candidates) if server is not None]
-        if self._raft.bootstrap({server.node_id: join_address(server.address) for server in voters}):
+        if self._raft.bootstrap({server.node_id: join_address(server.address) for server in voters}, campaign=True):
             names = ", ".join(server.name for server in voters)
             _LOG.info("found enough servers for bootstrap_expect; bootstrapping the cluster with servers %s", names)
 

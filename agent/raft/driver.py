@@ -436,15 +436,18 @@ class RaftDriver:
         """
         return self._peer is not None and self._peer.lease_valid(trio.current_time())
 
-    def bootstrap(self, voters: Mapping[str, str]) -> bool:
+    def bootstrap(self, voters: Mapping[str, str], *, campaign: bool = False) -> bool:
         """Create a new cluster whose voters are `voters`, a map from node ID to address, and return True.
 
         Returns False if this server already has Raft state. It is safest to bootstrap only one server and let the
         others replicate from it. If several servers bootstrap, all must use the same voters. Raises ProtocolError if
         `voters` is empty.
+
+        If `campaign` is true, the first election starts immediately. Set it on at most one server, or votes may split.
         """
         servers = tuple(Server(node_id, voters[node_id]) for node_id in sorted(voters))
-        is_new = self._started().bootstrap(Configuration(servers))
+        campaign_at = trio.current_time() if campaign else None
+        is_new = self._started().bootstrap(Configuration(servers), campaign_at=campaign_at)
         self._wake()
         return is_new
 

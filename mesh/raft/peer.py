@@ -128,18 +128,19 @@ class Peer:
         leader = self._leader
         return leader is not None and leader.lease_valid(now) and self.log.applied >= leader.term_start_index
 
-    def bootstrap(self, configuration: Configuration) -> bool:
+    def bootstrap(self, configuration: Configuration, *, campaign_at: float | None = None) -> bool:
         """Start a new cluster with these voters. Return False, changing nothing, if this server already has state.
 
         All servers that bootstrap must get the same voters. Other servers join with an empty log.
+        `campaign_at` is the time of the first election, which by default waits for the election timer.
         """
         if self.has_state:
             return False
         check_configuration(configuration)
         self.term, self.vote = 1, None
         self.log.append(Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(configuration)))
-        if configuration.voter_ids == (self.node_id,):
-            self._election.deadline = -math.inf
+        if campaign_at is not None or configuration.voter_ids == (self.node_id,):
+            self._election.deadline = -math.inf if campaign_at is None else campaign_at
         return True
 
     def propose(self, data: bytes, now: float, *, kind: EntryKind = EntryKind.COMMAND) -> int:

@@ -49,6 +49,17 @@ async def test_three_servers_elect_a_leader_and_commit_to_all(clock: MockClock, 
     assert sorted(cluster.drivers[leader].status.voters) == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize("uptime_s", [0, 60])
+async def test_a_new_cluster_can_elect_its_leader_before_an_election_timeout(autojump_clock, nursery, uptime_s) -> None:
+    cluster = Cluster(nursery, lambda _: MemoryRaftStore())
+    first, *_ = [await cluster.start(name) for name in "abc"]
+    await trio.sleep(uptime_s)
+    with trio.fail_after(CONFIG.election_timeout_s / 2):
+        assert first.bootstrap({name: name for name in "abc"}, campaign=True)
+        assert await cluster.leader() == "a"
+        assert await cluster.propose(b"one") == 1
+
+
 # -- commits
 
 
