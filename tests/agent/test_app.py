@@ -12,6 +12,7 @@ import trio
 import trio.testing
 
 from agent.app import run_agent
+from agent.cluster import ServerCluster
 from agent.config import AgentConfig
 from agent.config.values import Ports
 from agent.host.host import Host
@@ -123,6 +124,31 @@ async def test_a_reload_that_is_asked_for_during_the_start_waits_for_its_end(mon
     assert reloaded == [True]
 
 
+@pytest.mark.parametrize("step", ["leave", "retire"])
+async def test_an_agent_stops_within_ten_seconds_even_if_a_step_hangs(mock_clock, monkeypatch, step):
+    """The agent starts in real time. From the signal on, time is simulated."""
+    times = {}
+
+    async def terminate_when(is_ready):
+        while not is_ready():
+            await trio.sleep(0.01)
+        mock_clock.rate = 0
+        times["signal"] = trio.current_time()
+        signal.raise_signal(signal.SIGTERM)
+
+    async def hang(_):
+        times["hang"] = trio.current_time()
+        mock_clock.autojump_threshold = 0
+        await trio.sleep_forever()
+
+    monkeypatch.setattr("agent.app.report_start", terminate_when)
+    monkeypatch.setattr(ServerCluster, step, hang)
+    mock_clock.rate = 1
+    with trio.fail_after(DEADLINE_S):
+        assert await run_agent(config(leave_on_terminate=step == "leave"), Runtime()) == 0
+    assert times["signal"] <= times["hang"] < trio.current_time() < times["signal"] + 10
+
+
 async def test_the_lock_is_free_again_after_its_holder(tmp_path):
     with locked_data_dir(str(tmp_path)):
         pass
@@ -178,6 +204,7 @@ def heard(listener: socket.socket) -> bytes:
     return word
 
 
+@pytest.mark.e2e
 def test_an_agent_is_ready_when_it_has_found_its_cluster(agents, tmp_path, systemd):
     server = agents("s1", *SINGLE)
     client = agents("c1", f"-retry-join={server.address}", environment={"NOTIFY_SOCKET": str(tmp_path / "notify")})
@@ -192,6 +219,7 @@ def test_an_agent_is_ready_when_it_has_found_its_cluster(agents, tmp_path, syste
     assert heard(systemd) == b"READY=1"
 
 
+@pytest.mark.e2e
 def test_sigterm_stops_a_server_with_status_0_and_systemd_hears_of_it(agents, tmp_path, systemd):
     server = agents("s1", *SINGLE, environment={"NOTIFY_SOCKET": str(tmp_path / "notify")})
     server.start()
@@ -205,6 +233,7 @@ def test_sigterm_stops_a_server_with_status_0_and_systemd_hears_of_it(agents, tm
     assert "Traceback" not in log
 
 
+@pytest.mark.e2e
 def test_clients_leave_on_an_interrupt_and_over_the_api_even_if_the_caller_goes_away(agents):
     server = agents("s1", *SINGLE)
     server.start()
@@ -224,6 +253,7 @@ def test_clients_leave_on_an_interrupt_and_over_the_api_even_if_the_caller_goes_
     wait_until(lambda: server.get("/v1/catalog/nodes").count(b'"Node":"c') == 0)
 
 
+@pytest.mark.e2e
 def test_a_second_signal_stops_at_once(agents):
     (port,) = free_ports(1)
     client = agents("c1", f"-retry-join=127.0.0.1:{port}")
@@ -231,9 +261,10 @@ def test_a_second_signal_stops_at_once(agents):
     wait_until(lambda: client.log.exists() and "join failed" in client.log.read_text())
     client.running.send_signal(signal.SIGTERM)
     client.running.send_signal(signal.SIGINT)
-    assert client.running.wait(10) in (0, 1)
+    assert client.running.wait(DEADLINE_S) in (0, 1)
 
 
+@pytest.mark.e2e
 def test_writes_survive_sigkill_and_restart(agents):
     server = agents("s1", *SINGLE)
     server.start()
@@ -250,7 +281,7 @@ def test_a_blocking_query_waits_no_longer_than_the_configuration_allows(tmp_path
     agent.start()
     try:
         agent.wait_ready()
-        # Far below what Consul waits by itself (5 min); the client gives up after 20 s.
+        # Far below what Consul waits by itself (5 min); the client gives up after one.
         for wait in ("", "&wait=10m"):
             assert agent.request("GET", f"/v1/catalog/nodes?index=1000000{wait}")[0] == 200
     finally:

@@ -20,12 +20,12 @@ import trio
 
 from agent.workers.process import WorkerDirectory, stored_groups
 from tests.support.agents.workers import cpu_seconds
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 
 __all__ = ["AgentProcess", "Cluster", "cluster_of", "cpu_seconds", "wait_until"]
 
 _ROOT = Path(__file__).parents[3]
-STOP_S = 10.0  # what every agent promises
 READY_S = 180.0  # a loaded machine, on which starting Python takes its time; a healthy agent needs well under one
 HTTP_PORT, SERF_PORT, RPC_PORT = 8500, 8301, 8300
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
@@ -57,7 +57,7 @@ def is_alive(pid: int) -> bool:
 
 async def gone(pid: int) -> None:
     """Waits until the process has ended."""
-    with trio.fail_after(20):
+    with trio.fail_after(DEADLINE_S):
         while is_alive(pid):
             await trio.sleep(0.02)
 
@@ -94,7 +94,7 @@ class AgentProcess:
             self.flags = (*flags, f"-config-file={path}")
 
     def run_from(self, checkout: Path) -> None:
-        """From the next start on, by the sources there; for our own: in the form that runs here (`make compiled`)."""
+        """From the next start on, by the sources there; for our own: in the form that runs here (compiled or not)."""
         self._checkout = checkout
         self._environment.pop("PYTHONPATH", None)
         if checkout != _ROOT:
@@ -181,15 +181,15 @@ class AgentProcess:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def stop(self, number: signal.Signals = signal.SIGTERM, *, timeout_s: float = 10.0) -> int:
-        """A signal, and the exit status; fails the test when it takes longer."""
+    def stop(self, number: signal.Signals = signal.SIGTERM, *, timeout_s: float = DEADLINE_S) -> int:
+        """Send a signal and return the exit status."""
         self.running.send_signal(number)
         return self.running.wait(timeout_s)
 
     # -- its API
 
     def request(
-        self, method: str, path: str, body: bytes | None = None, *, timeout_s: float = 20.0
+        self, method: str, path: str, body: bytes | None = None, *, timeout_s: float = DEADLINE_S
     ) -> tuple[int, bytes]:
         """Status and body. Raises OSError or HTTPException when the agent does not answer."""
         connection = http.client.HTTPConnection(self.address, self.http, timeout=timeout_s)
@@ -224,6 +224,10 @@ class AgentProcess:
     def leader(self) -> str:
         """The leader's address as this agent sees it; empty when there is none or the agent does not answer."""
         return self.get("/v1/status/leader").decode().strip().strip('"')
+
+    def members(self) -> list[dict[str, object]]:
+        """The LAN members that this agent knows; empty if it does not respond."""
+        return json.loads(self.get("/v1/agent/members") or b"[]")
 
     def wait_ready(self) -> None:
         """Until a write through this agent succeeds."""
@@ -292,13 +296,12 @@ class Cluster:
             agent.wait_ready()
 
     def stop(self) -> None:
-        """Ends everybody as an operator would, the clients first; fails when one takes too long or ends badly."""
+        """Stop all agents with SIGTERM, the clients first, and assert that each exits cleanly."""
         for group in (self.clients, self.servers):
             for agent in group:
                 agent.running.send_signal(signal.SIGTERM)
-            deadline = time.monotonic() + STOP_S
             for agent in group:
-                status = agent.running.wait(max(0.0, deadline - time.monotonic()))
+                status = agent.running.wait(DEADLINE_S)
                 assert status == 0, f"{agent.name} ended with status {status}"
                 assert "Traceback" not in agent.log.read_text(), agent.log.read_text()
 
@@ -326,9 +329,10 @@ def cluster_of(
     joins = [f"-retry-join={server.gossip_address}" for server in made.servers]
     try:
         for agent in made.agents:
-            agent.flags = (*agent.flags, *joins, "-retry-interval=1s")
+            agent.flags = (*agent.flags, *joins, "-retry-interval=250ms")
             agent.start()
         made.wait_ready()
+        wait_until(lambda: all(len(agent.members()) >= len(made.agents) for agent in made.agents))
         yield made
     finally:
         made.close()

@@ -24,6 +24,7 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
     WorkerConfig,
 )
+from tests.support.host.deadlines import DEADLINE_S
 
 _RNG = random.Random()
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -120,12 +121,12 @@ class WorkerProcess:
         self._buffer = b""
         self.connect()
 
-    def connect(self, *, within_s=60.0):
+    def connect(self, *, within_s=DEADLINE_S):
         deadline = time.monotonic() + within_s
         while True:
             self._buffer = b""
             self._control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            self._control.settimeout(20)
+            self._control.settimeout(DEADLINE_S)
             try:
                 self._control.connect(str(self.path))
             except OSError:
