@@ -45,8 +45,8 @@ def released_names(sources: Path) -> Iterator[tuple[str, str]]:
 
 
 @needs_history
-@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b"])  # later releases have docs/reference/library.md
-def test_every_public_name_of_a_release_is_there(release: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b", "17cc1e85"])  # later ones promise only documented names
+def test_every_public_name_of_a_release_is_there(release: str) -> None:
     names = released_names(checkout(release))
     missing = [f"{module}.{name}" for module, name in names if not is_there(importlib.import_module(module), name)]
     assert missing == tomllib.loads((RELEASED / release / "corrected.toml").read_text()).get("removed", [])

@@ -1,10 +1,11 @@
 """A server that opens a recorded data directory at a set date, so that tests do not depend on today's date."""
 
 import tarfile
+from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.agents.processes import AgentProcess
-from tests.tools.record_release import SETTINGS
+from tests.tools.record_release import SERVER, SETTINGS
 
 
 class DatedAgent(AgentProcess):
@@ -22,9 +23,11 @@ class DatedAgent(AgentProcess):
         return [python, "-c", program, *arguments]
 
 
-def server_with_data(archive_path: Path, folder: Path, *, days_later: float) -> DatedAgent:
+def server_with_data(
+    archive_path: Path, folder: Path, *, days_later: float, name: str = "s1", settings: Mapping[str, object] = SETTINGS
+) -> DatedAgent:
     """Unpack a recorded data directory and return its server, not yet started, dated that long after the recording."""
-    agent = DatedAgent("s1", folder, "-server", "-bootstrap-expect=1", settings=SETTINGS)
+    agent = DatedAgent(name, folder, *SERVER, settings=settings)
     with tarfile.open(archive_path) as archive:
         archive.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
         archive.extractall(folder)

@@ -11,10 +11,12 @@ import pytest
 from mesh.model.formats import knows
 from tests.support.agents.meshed_cluster import TO_API, meshed
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Load
-from tests.tools.record_release import FORMAT_LEVELS, RELEASED, checkout
+from tests.tools.record_release import FORMAT_LEVELS, RELEASES, ROOT, checkout
 
-CURRENT = Path(__file__).parents[2]
+pytestmark = needs_history
+
 WRITES_PER_S = 200
 CLIENTS = int(os.environ.get("MESH_CLOSING_CLIENTS", "2"))
 # How a write ends whose leader is gone, while it may be in the log: callers repeat it, as this one does.
@@ -60,7 +62,7 @@ class Writer:
         self._thread.join(60)
 
 
-def upgrade(agent: AgentProcess, to: Path = CURRENT) -> None:
+def upgrade(agent: AgentProcess, to: Path = ROOT) -> None:
     agent.stop()
     agent.run_from(to)
     agent.start()
@@ -72,7 +74,7 @@ def speaking(agent: AgentProcess) -> dict[str, str]:
     return {row["Node"]: row["Speaks"] for row in rows}
 
 
-@pytest.mark.parametrize("release", sorted(path.name for path in RELEASED.iterdir() if path.is_dir()))
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_running_cluster_is_closed_and_no_request_fails(release: str, tmp_path: Path):
     settings = {"leave_on_terminate": False, "autopilot": {"server_stabilization_time": "1s"}}
     old = checkout(release)

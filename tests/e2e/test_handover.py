@@ -2,7 +2,6 @@
 
 import contextlib
 import socket
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -10,12 +9,13 @@ from msgspec.structs import replace
 from agent.dataplane.control import Ack
 from tests.support.agents.meshed_cluster import TO_API, TO_ECHO, meshed
 from tests.support.agents.processes import wait_until
+from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
 from tests.support.sidecars.mesh_pair import Pair
-from tests.tools.record_release import RELEASED, checkout
+from tests.tools.record_release import RELEASES, ROOT, checkout
 
-CURRENT = Path(__file__).parents[2]
-RELEASES = sorted(path.name for path in RELEASED.iterdir() if path.is_dir())
+pytestmark = needs_history
+
 LARGE = 100 * 1024  # a head that only a setting lets through, which the first release does not know
 
 
@@ -64,7 +64,7 @@ def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(re
                 assert echoes(stream)
                 before = set(agent.worker_pids())
                 agent.stop()
-                agent.run_from(CURRENT)
+                agent.run_from(ROOT)
                 agent.start()
                 agent.wait_ready()
                 wait_until(

@@ -15,9 +15,8 @@ from mesh.state import snapshot
 from tests.e2e.dated_agent import server_with_data
 from tests.support.agents.processes import wait_until
 from tests.tools.record_judgements import Judged, replayed
-from tests.tools.record_release import RELEASED
+from tests.tools.record_release import RELEASED, RELEASES
 
-RELEASES = sorted(path.name for path in RELEASED.iterdir() if path.is_dir())
 # A restore under way is in the logs that were judged, not in the backup of an agent.
 SECTIONS = {
     kind.__name__.removesuffix("Rows") for kind in snapshot.Frame.__args__ if kind.__name__ not in ADDITIONS
@@ -48,16 +47,22 @@ def assert_kept(old: object, new: object) -> None:
         assert old == new
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_every_row_of_a_released_backup_is_kept(release: str):
-    with (RELEASED / release / "backup.snap").open("rb") as file:
+def state_in(backup: Path) -> bytes:
+    with backup.open("rb") as file:
         _, state = read_archive(file, None)
     with state:
-        data = b"".join(blocks(state))
+        return b"".join(blocks(state))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_row_of_a_released_backup_is_kept(release: str):
+    states = {path.name: state_in(path) for path in (RELEASED / release).glob("*.snap")}
     if release == "0fa52ef":
-        assert snapshot.contents([data]).keys() == SECTIONS
-    again = b"".join(snapshot.capture(snapshot.restored([data]))())
-    assert_kept(raw_frames(data), raw_frames(again))
+        assert snapshot.contents([states["backup.snap"]]).keys() == SECTIONS
+    assert "backup.snap" in states
+    for data in states.values():
+        again = b"".join(snapshot.capture(snapshot.restored([data]))())
+        assert_kept(raw_frames(data), raw_frames(again))
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -1,4 +1,4 @@
-"""The secured server of `d954ec0b` opens whole, and its stored input that is rejected today fails closed."""
+"""The secured server of each release opens whole, and stored input that is rejected today fails closed."""
 
 import json
 import subprocess
@@ -17,15 +17,23 @@ from tests.tools.record_secured import MANAGEMENT, READ_AND_WRITE, SERVICE_PORTS
 
 pytestmark = [needs_namespaces]  # the recorded sidecars listen on fixed ports of 127.0.0.1
 
-RECORDED = RELEASED / "d954ec0b"
-RECORDED_ADDRESS = "127.90.175.228"  # the stored checks of its sidecars connect to it
+# The address of each recorded server. The stored checks of its sidecars connect to it.
+ADDRESSES = {"d954ec0b": "127.90.175.228", "17cc1e85": "127.63.132.102"}
+LENIENT_RELEASE = "d954ec0b"  # it stored input that later releases reject
+only_lenient = pytest.mark.parametrize("release", [LENIENT_RELEASE], indirect=True)
+
+
+@pytest.fixture(scope="module", params=ADDRESSES)
+def release(request) -> str:
+    return request.param
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory) -> Iterator[AgentProcess]:
+def server(release, tmp_path_factory) -> Iterator[AgentProcess]:
     with hosts(1) as (host,), host.entered(), ExitStack() as stack:
-        agent = server_with_data(RECORDED / "secured.tar.xz", tmp_path_factory.mktemp("secured"), days_later=0.5)
-        agent.address = RECORDED_ADDRESS
+        folder = tmp_path_factory.mktemp("secured")
+        agent = server_with_data(RELEASED / release / "secured.tar.xz", folder, days_later=0.5)
+        agent.address = ADDRESSES[release]
         for name, port in SERVICE_PORTS.items():
             stack.callback(Application("127.0.0.1", port, name=name).stop)
         agent.start()
@@ -40,12 +48,13 @@ def read(agent: AgentProcess, path: str, token: str = MANAGEMENT) -> object:
     return json.loads(agent.get(with_token(path, token)) or "null")
 
 
-def test_acls_and_agent_tls_are_enforced_as_before(server):
+def test_acls_and_agent_tls_are_enforced_as_before(server, release):
     assert server.request("PUT", "/v1/kv/shop/a", b"1")[0] == 403
     assert read(server, "/v1/acl/mode")["Mode"] == "deny"
     assert read(server, "/v1/operator/tls")["Required"]
     assert len(read(server, "/v1/operator/join-tokens")) == 1
-    assert {method["Name"] for method in read(server, "/v1/acl/auth-methods")} == {"corp", "misspelled"}
+    methods = {method["Name"] for method in read(server, "/v1/acl/auth-methods")}
+    assert methods == ({"corp", "misspelled"} if release == LENIENT_RELEASE else {"corp"})
     assert read(server, "/v1/agent/connect/ca/leaf/shop", SHOP)["Service"] == "shop"
     assert server.request("GET", with_token("/v1/agent/connect/ca/leaf/billing", SHOP))[0] == 403
 
@@ -54,18 +63,21 @@ def test_a_stored_token_with_a_read_rule_and_a_write_rule_can_write(server):
     assert server.request("PUT", with_token("/v1/kv/shop/a", READ_AND_WRITE), b"1")[0] == 200
 
 
+@only_lenient
 def test_a_stored_acl_policy_above_the_limit_still_grants_its_permissions(server):
     token = json.loads(server.put(with_token("/v1/acl/token"), {"Policies": [{"Name": "large"}]}))["SecretID"]
     assert server.request("GET", with_token("/v1/kv/11999", token))[0] == 404
     assert server.request("GET", with_token("/v1/kv/12000", token))[0] == 403
 
 
+@only_lenient
 def test_mesh_check_names_what_is_stored_and_rejected_today(server):
     command = [sys.executable, "-m", "agent", "check", f"-http-addr={server.url}", f"-token={MANAGEMENT}"]
     report = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stdout
     assert [name for name in ("empty-principals", "no-selector", "misspelled") if name not in report] == [], report
 
 
+@only_lenient
 def test_maintenance_takes_effect_although_a_stored_check_has_its_id(server):
     wait_until(lambda: read(server, "/v1/health/service/squatter?passing"))
     server.put(with_token("/v1/agent/maintenance?enable=true"), None)
@@ -73,7 +85,7 @@ def test_maintenance_takes_effect_although_a_stored_check_has_its_id(server):
     server.put(with_token("/v1/agent/maintenance?enable=false"), None)
 
 
-def test_stored_policies_are_enforced_and_an_invalid_allow_policy_admits_nobody(server):
+def test_stored_policies_are_enforced_and_an_invalid_allow_policy_admits_nobody(server, release):
     def status(service: str, path: str = "/") -> int:
         try:
             return get("127.0.0.1", UPSTREAM_PORTS[service], path=path)[0]
@@ -88,11 +100,13 @@ def test_stored_policies_are_enforced_and_an_invalid_allow_policy_admits_nobody(
 
     wait_until(lambda: status("shop") == 200, why=server.log.read_text)
     assert decision("shop", "/admin") == 403
-    assert decision("billing") == 403
+    if release == LENIENT_RELEASE:
+        assert decision("billing") == 403
 
 
-def test_the_backup_is_restored(server):
+def test_the_backup_is_restored(server, release):
     server.put(with_token("/v1/kv/since-the-backup"), 1)
-    assert server.request("PUT", with_token("/v1/snapshot"), (RECORDED / "secured.snap").read_bytes())[0] == 200
+    backup = (RELEASED / release / "secured.snap").read_bytes()
+    assert server.request("PUT", with_token("/v1/snapshot"), backup)[0] == 200
     assert server.request("GET", with_token("/v1/kv/since-the-backup"))[0] == 404
     assert read(server, "/v1/acl/token/self", SHOP)["Roles"][0]["Name"] == "shop"

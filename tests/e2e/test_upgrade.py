@@ -7,15 +7,12 @@ from pathlib import Path
 import pytest
 
 from mesh.model.formats import LEVEL, knows
-from tests.support.agents.processes import AgentProcess, Cluster, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
 from tests.support.host.needs import needs_history
 from tests.tools.faults import OFTEN_COMPACTED
-from tests.tools.record_release import FORMAT_LEVELS, RELEASED, checkout
+from tests.tools.record_release import FORMAT_LEVELS, RELEASES, ROOT, checkout
 
-ROOT = Path(__file__).parents[2]
 pytestmark = needs_history
-
-RELEASES = sorted(path.name for path in RELEASED.iterdir() if path.is_dir())
 
 ROUTE = json.dumps(
     {
@@ -109,7 +106,7 @@ def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
         if FORMAT_LEVELS[release] == LEVEL:  # the formats are the same, so a rollback works
             assert_one_state(cluster, "rolled-back")
         else:
-            assert first.running.wait(30) != 0
+            assert first.running.wait(READY_S) != 0
             assert "run the newer version" in first.log.read_text()
     finally:
         cluster.close()

@@ -1,6 +1,6 @@
-"""Records what a released version writes: `python -m tests.tools.record_release COMMIT` fills
-`tests/released/COMMIT` with the data directory of a server that had every kind of write, a backup of it, the data
-directory of a secured server, and that version's results for log entries. Takes some minutes.
+"""Records what a release writes: `python -m tests.tools.record_release COMMIT` fills `tests/released/COMMIT`.
+
+`tests/released/README.md` describes the files. It needs root, for network namespaces, and takes some minutes.
 """
 
 import compileall
@@ -12,62 +12,64 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
 
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.tools.record_connected import DATACENTERS, fill_connected, linked, settings_of
 from tests.tools.record_secured import fill_secured
 
 ROOT = Path(__file__).parents[2]
 RELEASED = ROOT / "tests/released"
 CACHE = ROOT / ".tools/released"
-FORMAT_LEVELS = {"0fa52ef": 0, "d954ec0b": 27}  # of each release's log and snapshots
+FORMAT_LEVELS = {"0fa52ef": 0, "d954ec0b": 27, "17cc1e85": 61}  # of each release's log and snapshots
+RELEASES = tuple(FORMAT_LEVELS)
 SECOND_KEY = "YW5vdGhlciBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyE="
 GOSSIP_KEY = "bWVzaCBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyEhISE="
+SERVER = ("-server", "-bootstrap-expect=1")
 SETTINGS = {"raft_snapshot_threshold": 60, "raft_snapshot_interval": "1s", "encrypt": GOSSIP_KEY}
 
 
-def checkout(commit: str) -> Path:
-    """Return a folder with the sources of that commit and their bytecode. All tests share it, so none may change it.
-
-    The first call for a commit needs git and the history.
-    """
-    sources = CACHE / commit
-    compiled = CACHE / f"{commit}.{sys.implementation.cache_tag}"
+def cached(name: str, create: Callable[[Path], object]) -> Path:
+    """Return a path in the cache. One process calls `create`, and an interrupted call leaves nothing at the path."""
+    path = CACHE / name
     CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / f"{commit}.lock").open("w") as lock:
+    with (CACHE / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not sources.exists():
-            compiled.unlink(missing_ok=True)
-            _extract(commit, sources)
-        if not compiled.exists():
-            for package in ("mesh", "agent"):
-                compileall.compile_dir(sources / package, quiet=1)
-            compiled.touch()
-    return sources
+        if not path.exists():
+            with tempfile.TemporaryDirectory(dir=CACHE) as folder:
+                create(Path(folder, name))
+                Path(folder, name).rename(path)
+    return path
 
 
-def _extract(commit: str, target: Path) -> None:
-    """Create the folder atomically, so that an interrupted run leaves no incomplete sources."""
-    archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", "--format=tar", "--prefix=sources/", commit],
-        capture_output=True,
-        check=False,
-    )
+def extract(commit: str, target: Path) -> None:
+    """Write the files of a commit to a new folder. Needs git, and the history."""
+    archive = subprocess.run(["git", "-C", ROOT, "archive", "--format=tar", commit], capture_output=True, check=False)
     assert archive.returncode == 0, archive.stderr.decode()
-    with tempfile.TemporaryDirectory(dir=target.parent) as folder, tarfile.open(fileobj=BytesIO(archive.stdout)) as tar:
-        tar.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
-        tar.extractall(folder)
-        Path(folder, "sources").rename(target)
+    with tarfile.open(fileobj=BytesIO(archive.stdout)) as sources:
+        sources.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
+        sources.extractall(target)
+
+
+def checkout(commit: str) -> Path:
+    """Return a folder with the sources of a commit and their bytecode. All tests share it, so none may change it."""
+
+    def create(folder: Path) -> None:
+        extract(commit, folder)
+        for package in ("mesh", "agent"):
+            compileall.compile_dir(folder / package, quiet=1)
+
+    return cached(f"{commit}-{sys.implementation.cache_tag}", create)
 
 
 def judge(sources: Path, target: Path) -> None:
     """Runs the tests of that version that have the state apply entries, and keeps the entries."""
     shutil.copy(Path(__file__).with_name("record_judgements.py"), sources)
-    of_api = "tests/agent/api" if (sources / "tests/agent/api").is_dir() else "tests/agent/http"  # as 0fa52ef has it
-    command = [sys.executable, "-P", "-m", "pytest", "-p", "record_judgements", "tests/mesh/state", of_api]
+    folders = ("mesh/state", "mesh/peering", "agent/api", "agent/ca", "agent/leader", "agent/peering")
+    command = [sys.executable, "-P", "-m", "pytest", "-p", "record_judgements", *(f"tests/{one}" for one in folders)]
     environment = {**os.environ, "PYTHONPATH": str(sources), "JUDGEMENTS": str(target)}
     subprocess.run(command, cwd=sources, env=environment, check=True)
 
@@ -118,7 +120,7 @@ def fill(agent: AgentProcess) -> None:
 def recording(folder: Path, sources: Path, archive_path: Path) -> Iterator[AgentProcess]:
     """Run a server from these sources, then stop it and archive its data directory."""
     folder.mkdir()
-    agent = AgentProcess("s1", folder, "-server", "-bootstrap-expect=1", settings=SETTINGS, checkout=sources)
+    agent = AgentProcess("s1", folder, *SERVER, settings=SETTINGS, checkout=sources)
     agent.start()
     try:
         agent.wait_ready()
@@ -128,8 +130,58 @@ def recording(folder: Path, sources: Path, archive_path: Path) -> Iterator[Agent
         agent.kill()
         agent.kill_workers()
         print(agent.log.read_text())
-    with tarfile.open(archive_path, "w:xz") as archive:
+    archive_data(agent, archive_path)
+
+
+def archive_data(agent: AgentProcess, path: Path) -> None:
+    with tarfile.open(path, "w:xz") as archive:
         archive.add(agent.data_dir, "data")
+
+
+def has_snapshot(agent: AgentProcess) -> bool:
+    return any((agent.data_dir / "raft").glob("snapshot-*.snap"))
+
+
+def record_open(folder: Path, sources: Path, target: Path) -> None:
+    with recording(folder, sources, target / "data.tar.xz") as agent:
+        fill(agent)
+        wait_until(lambda: agent.get("/v1/agent/connect/ca/leaf/web"))
+        wait_until(lambda: has_snapshot(agent), why=agent.log.read_text)
+        wait_until(lambda: agent.get("/v1/coordinate/node/db1"))  # written in batches
+        put_after = agent.put("/v1/kv/after/the-snapshot", "x")  # so that there is a log to be read, too
+        assert put_after.strip() == b"true"
+        (target / "backup.snap").write_bytes(agent.get("/v1/snapshot"))
+
+
+def record_secured(folder: Path, sources: Path, target: Path) -> None:
+    with recording(folder, sources, target / "secured.tar.xz") as agent:
+        client = AgentProcess("c1", folder, f"-retry-join={agent.gossip_address}", settings=SETTINGS, checkout=sources)
+        client.start()
+        try:
+            client.wait_ready()
+            wait_until(lambda: (client.data_dir / "agent-identity.json").exists(), why=client.log.read_text)
+        finally:
+            client.stop()
+        wait_until(lambda: agent.writes() and has_snapshot(agent))  # unlike a backup, it has the client's key
+        (target / "secured.snap").write_bytes(fill_secured(agent))
+
+
+def record_connected(folder: Path, sources: Path, target: Path) -> None:
+    folder.mkdir()
+    servers = {
+        name: AgentProcess(name, folder, *SERVER, settings=SETTINGS | settings_of(name), checkout=sources)
+        for name in DATACENTERS
+    }
+    with linked(servers) as start:
+        for name in servers:
+            start(name)
+        for server in servers.values():
+            server.wait_ready()
+        fill_connected(**servers)
+        (target / "secondary.snap").write_bytes(servers["secondary"].get("/v1/snapshot"))
+        for name, server in servers.items():
+            assert server.stop(timeout_s=60) == 0
+            archive_data(server, target / f"{name}.tar.xz")
 
 
 def main() -> None:
@@ -139,18 +191,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         sources = shutil.copytree(checkout(commit), folder / commit, symlinks=True)
-        with recording(folder / "open", sources, target / "data.tar.xz") as agent:
-            fill(agent)
-            wait_until(lambda: agent.get("/v1/agent/connect/ca/leaf/web"))
-            wait_until(lambda: list((agent.data_dir / "raft").glob("snapshot-*.snap")), why=agent.log.read_text)
-            wait_until(lambda: agent.get("/v1/coordinate/node/db1"))  # written in batches
-            put_after = agent.put("/v1/kv/after/the-snapshot", "x")  # so that there is a log to be read, too
-            assert put_after.strip() == b"true"
-            (target / "backup.snap").write_bytes(agent.get("/v1/snapshot"))
-        with recording(folder / "secured", sources, target / "secured.tar.xz") as agent:
-            (target / "secured.snap").write_bytes(fill_secured(agent))
-        printer = "tests.schemas" if (sources / "tests/schemas.py").exists() else "tests.mesh.schemas"
-        schema = subprocess.check_output([sys.executable, "-m", printer], cwd=sources)
+        for record in (record_open, record_secured, record_connected):
+            record(folder / record.__name__, sources, target)
+        schema = subprocess.check_output([sys.executable, "-m", "tests.mesh.schemas"], cwd=sources)
         (target / "schema.json").write_bytes(schema)
         judge(sources, target / "judgements.xz")
 

@@ -52,7 +52,7 @@ def fill_secured(agent: AgentProcess) -> bytes:
     agent.put("/v1/acl/mode", {"Mode": "warn"})
     agent.put("/v1/acl/bootstrap", {"BootstrapSecret": MANAGEMENT})
     put("/v1/acl/mode", {"Mode": "deny"})
-    put("/v1/operator/join-tokens", {})
+    put("/v1/operator/join-tokens", {"Node": "rebuilt", "Replace": True})
 
     for level in ("read", "write"):
         put("/v1/acl/policy", {"Name": level, "Rules": f'key_prefix "shop/" {{ policy = "{level}" }}'})
