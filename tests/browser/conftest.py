@@ -1,4 +1,4 @@
-"""One browser and one agent for all tests of a process."""
+"""One browser and one agent for successive tests of this package."""
 
 from collections.abc import Iterator
 
@@ -9,13 +9,13 @@ from tests.support.agents.processes import AgentProcess
 from tests.support.host.browsers import Browser, chromium
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
     with chromium() as found:
         yield found
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AgentProcess]:
     with page_mesh(tmp_path_factory.mktemp("agent")) as found:
         yield found

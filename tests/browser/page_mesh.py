@@ -1,5 +1,6 @@
 """A real agent for the web page to show: services that call each other, of which one is gone, and hostile texts."""
 
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -35,7 +36,13 @@ def page_mesh(folder: Path, *flags: str) -> Iterator[AgentProcess]:
         wait_until(lambda: agent.get("/v1/health/connect/db?passing") not in (b"", b"[]"))
         for port in (_TO_API, _TO_DB):
             stack.enter_context(Load(agent.address, port, requests_per_s=10, connections=1))
+        wait_until(lambda: _called_services(agent) >= {"api", "db"}, why=agent.log.read_text)
         yield agent
+
+
+def _called_services(agent: AgentProcess) -> set[str]:
+    edges = json.loads(agent.get("/v1/mesh/traffic"))["Edges"]
+    return {one["Destination"] for one in edges if one["Requests"]}
 
 
 def _register_hostile(agent: AgentProcess) -> None:

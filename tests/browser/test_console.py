@@ -55,6 +55,12 @@ def others(agent: AgentProcess) -> Iterator[httpx.Client]:
         yield client
 
 
+@pytest.fixture
+def without_intentions_afterwards(others: httpx.Client) -> Iterator[None]:
+    yield
+    others.delete("/v1/config/service-intentions/api")
+
+
 @pytest.mark.parametrize("path", SCREENS)
 def test_screen_is_readable_and_asks_nobody_else(browser, agent, others, path):
     with browser.visit(agent.url) as visit:
@@ -65,6 +71,7 @@ def test_screen_is_readable_and_asks_nobody_else(browser, agent, others, path):
         assert visit.page.locator("main img").count() == 0
 
 
+@pytest.mark.usefixtures("without_intentions_afterwards")
 def test_what_an_intention_would_refuse_is_shown_before_it_is_saved(browser, agent, others):
     wait_until(lambda: any(one["Edges"] for one in others.get("/v1/connect/edges").json()["Services"]))
     with browser.visit(agent.url) as visit:
@@ -78,9 +85,9 @@ def test_what_an_intention_would_refuse_is_shown_before_it_is_saved(browser, age
         assert others.get("/v1/config/service-intentions/api").json()["Sources"][0]["Action"] == "deny"
         visit.open("explain?source=web&destination=api")
         visit.wait_text("Denied (403)")
-    others.delete("/v1/config/service-intentions/api")
 
 
+@pytest.mark.usefixtures("without_intentions_afterwards")
 def test_the_peer_of_a_source_is_shown_and_survives_an_edit(browser, agent, others):
     sources = [{"Name": "web", "Peer": "east", "Action": "allow"}]
     others.put("/v1/config", json={"Kind": "service-intentions", "Name": "api", "Sources": sources})
@@ -96,7 +103,6 @@ def test_the_peer_of_a_source_is_shown_and_survives_an_edit(browser, agent, othe
         visit.wait_text("Saved at")
     stored = others.get("/v1/config/service-intentions/api").json()["Sources"]
     assert {(one["Name"], one.get("Peer")) for one in stored} == {("web", "east"), ("web", None)}
-    others.delete("/v1/config/service-intentions/api")
 
 
 def test_requests_appear_as_they_end_with_what_decided(browser, agent, others):

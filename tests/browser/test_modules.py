@@ -10,7 +10,7 @@ from tests.support.host.browsers import needs_browser
 pytestmark = needs_browser
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def page(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("checks")

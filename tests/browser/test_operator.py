@@ -1,5 +1,7 @@
 """What somebody does with the page: with the keys alone, while things change, and while the agent is away."""
 
+import pytest
+
 from agent.system.version import VERSION
 from tests.browser.page_mesh import MARKUP
 from tests.support.agents.processes import AgentProcess, cluster_of
@@ -8,6 +10,7 @@ from tests.support.host.browsers import needs_browser
 pytestmark = needs_browser
 
 
+@pytest.mark.smoke
 def test_the_first_screen_says_what_fails_and_where_it_begins(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("")
@@ -21,6 +24,7 @@ def test_the_first_screen_says_what_fails_and_where_it_begins(browser, agent):
         assert visit.page.get_by_label("Calls").get_by_role("row").count() == 2  # its head, and web → db
 
 
+@pytest.mark.smoke
 def test_everything_is_reached_without_a_mouse(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("services")
@@ -37,6 +41,7 @@ def test_everything_is_reached_without_a_mouse(browser, agent):
         assert visit.page.url.endswith("/ui/dc1/services/api")
 
 
+@pytest.mark.smoke
 def test_what_is_being_written_is_left_only_on_purpose(browser, agent):
     agent.put("/v1/kv/greeting", "hello")
     with browser.visit(agent.url, may_ask="You have unsaved changes. Leave this page?") as visit:
@@ -57,6 +62,7 @@ def test_what_is_being_written_is_left_only_on_purpose(browser, agent):
         assert visit.page.get_by_label("Name").input_value() == "readers"
 
 
+@pytest.mark.smoke
 def test_a_change_shows_by_itself_and_leaves_the_reader_alone(browser, agent):
     agent.put("/v1/agent/service/register", {"name": "cron", "port": 7, "check": {"ttl": "1h", "status": "passing"}})
     with browser.visit(agent.url) as visit:
