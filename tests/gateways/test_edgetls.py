@@ -53,6 +53,7 @@ def mesh(tmp_path_factory):
             yield running
 
 
+@pytest.mark.smoke
 def test_one_port_terminates_verifies_clients_and_passes_through(mesh):
     assert mesh.request(443, host="api.example", tls=browser(CA)).status == 0
     assert mesh.request(443, host="api.example", tls=browser(CA, PARTNER)).backend == "web"

@@ -160,6 +160,7 @@ def world(module_world):
         module_world.expect(CLOSED, name)
 
 
+@pytest.mark.smoke
 def test_a_sidecar_originates_tls_whatever_address_the_application_dials(world):
     world.apply(service_entry("pay.test", target_port=443), tls_rule("pay.test"))
     for at in ("", SERVERS["other.example"]):
@@ -300,6 +301,7 @@ def route(kind, name, parent, backend):
 ENTRY_PARENT = {"group": "networking.istio.io", "kind": "ServiceEntry", "name": "any-cdn-test"}
 
 
+@pytest.mark.smoke
 def test_one_rule_allows_a_wildcard_through_the_egress_gateway(world):
     world.apply(
         service_entry("*.cdn.test", "TLS", 443, resolution="DYNAMIC_DNS"),

@@ -17,7 +17,7 @@ from tests.support.peers.external_servers import ExternalCa
 from tests.support.peers.socket_peers import Load
 from tests.support.sidecars.mesh_pair import Pair
 
-H2SPEC = Path(__file__).parents[2] / ".tools/h2spec/h2spec"  # `make gateways` builds it
+H2SPEC = Path(__file__).parents[2] / ".tools/h2spec/h2spec"
 TLS_PORT = 9443
 # These ports also serve HTTP/1.1, so they respond with 400 before they close the connection.
 KNOWN_FAILURES = ["2: Sends invalid connection preface"]
@@ -39,7 +39,7 @@ def hops(tmp_path_factory):
     pair.close()
 
 
-@pytest.mark.skipif(not H2SPEC.exists(), reason="needs h2spec")
+@pytest.mark.skipif(not H2SPEC.exists(), reason="needs `.ci/install h2spec`")
 @pytest.mark.parametrize("listener", ["sidecar", "gateway", "gateway with TLS"])
 def test_h2spec(hops, listener):
     port = {"sidecar": hops.outbound_port, "gateway": PORT, "gateway with TLS": TLS_PORT}[listener]

@@ -65,6 +65,7 @@ def mesh(tmp_path_factory):
         running.gateway("edge")
         running.wait(80, "/cart", host="shop.example")
         running.wait(80, "/vault", host="shop.example", until=403)
+        running.wait(80, "/cart/admin", host="shop.example", until=403)
         yield running
 
 
@@ -87,6 +88,7 @@ def command(mesh, name, *arguments):
         ("shop.example", "/cart", {"x_user": "a"}, 400),
     ],
 )
+@pytest.mark.smoke
 def test_explain_predicts_the_response(mesh, host, path, headers, status):
     flags = [f"-header={name}:{value}" for name, value in headers.items()]
     found = json.loads(command(mesh, "explain", "-format=json", *flags, f"http://{host}{path}"))
@@ -118,11 +120,15 @@ def test_get_and_check_name_the_failed_conditions(mesh):
     assert "Secret default/absent" in command(mesh, "check")
 
 
+@pytest.mark.smoke
 def test_a_canary_shifts_the_gateways_traffic(mesh):
-    canary = {"host": "cart", "from": "v1", "to": "v2", "percent": 100}
-    mesh.apply({"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "cart"}, "spec": canary})
+    spec = {"host": "cart", "from": "v1", "to": "v2", "percent": 100}
+    canary = {"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "cart"}, "spec": spec}
+    mesh.apply(canary)
     mesh.wait(80, "/cart", host="shop.example", until=lambda _: backends(mesh) == {"cart-2"})
     assert "100 % to v2.cart" in command(mesh, "explain", "http://shop.example/cart")
+    mesh.apply(canary, method="DELETE")
+    mesh.wait(80, "/cart", host="shop.example", until=lambda _: backends(mesh) == {"cart-1", "cart-2"})
 
 
 def backends(mesh):
@@ -135,7 +141,7 @@ def test_the_gateways_calls_are_in_the_traffic_metrics(mesh):
         edges = json.loads(mesh.agent.get("/v1/mesh/traffic"))["Edges"]
         return {(one["Source"], one["Destination"]) for one in edges if one["Requests"] > one["Denied"]}
 
-    wait_until(lambda: calls() >= {("", "edge"), ("edge", "cart")}, timeout_s=60, why=lambda: str(calls()))
+    wait_until(lambda: calls() >= {("", "edge"), ("edge", "cart")}, why=lambda: str(calls()))
     assert re.search(r"edge +[\d.]+/s +\d", command(mesh, "stat", "edge"))
 
 
@@ -143,7 +149,7 @@ def test_a_tap_shows_the_gateways_requests(mesh):
     words = [sys.executable, "-m", "agent", "tap", f"-http-addr={mesh.agent.url}", "-max=1", "-service=edge"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as tap:
         try:
-            wait_until(lambda: backends(mesh) and tap.poll() is not None, timeout_s=60)
+            wait_until(lambda: backends(mesh) and tap.poll() is not None)
         finally:
             tap.kill()
         assert re.search(r"edge.*cart.*GET.*200", tap.stdout.read())
