@@ -241,6 +241,7 @@ def test_weights_split_requests_among_the_nodes_of_a_cloud_map_service(moved):
     assert 12 < counts[200, "dark"] < 88  # 50, within six standard deviations
 
 
+@pytest.mark.smoke
 def test_routes_match_headers_in_the_order_of_their_priority(moved):
     moved.wait((200, "plain"), "tiers")
     moved.wait((200, "gold"), "tiers", points="100")

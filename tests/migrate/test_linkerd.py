@@ -44,6 +44,7 @@ def attempts(shop, name, path="/", **request):
     return shop.apps[name].seen - before
 
 
+@pytest.mark.smoke
 def test_per_route_policy(shop):
     migrate(
         shop,
