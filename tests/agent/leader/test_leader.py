@@ -1,6 +1,7 @@
 """What a leader keeps level: the catalog with gossip, Raft's voters with the living servers, the CA, tombstones."""
 
 import contextlib
+import dataclasses
 import math
 
 import pytest
@@ -12,6 +13,7 @@ from agent.leader import duties
 from agent.leader.catalog import ALIVE_OUTPUT, FAILED_OUTPUT, SETTLED_S, UNKNOWN_NODE_GRACE_S, CatalogReconciler
 from agent.leader.voters import PROMOTION_INTERVAL_S
 from mesh.errors import MeshError
+from mesh.gossip.config import TEST
 from mesh.gossip.members import Member
 from mesh.model.catalog import Node
 from mesh.model.check import Check
@@ -171,15 +173,20 @@ async def test_a_new_server_waits_for_a_cluster_that_exists_instead_of_starting_
         assert fresh.cluster.leadership.leader_id in ("id-s2", "id-s3")
 
 
-async def test_servers_that_are_rebuilt_one_after_the_other_take_the_places_of_the_lost_ones():
-    async with three_servers() as cluster:
+async def test_servers_that_are_rebuilt_one_after_the_other_take_the_places_of_the_lost_ones(monkeypatch):
+    monkeypatch.setattr("agent.leader.voters.REBUILT_SILENT_S", 1.0)
+    # A member abandons its probe if a timer runs later than the probe timeout. With a short one, a busy machine would
+    # never detect the lost server.
+    gossip = dataclasses.replace(
+        TEST, probe_interval_s=0.3, probe_timeout_s=0.25, awareness_score_max=1, dead_reclaim_s=0.5
+    )
+    async with three_servers(gossip) as cluster:
         for name in ("s1", "s2", "s3"):
             await cluster.agents[name].kill()
             rebuilt = await cluster.start_server(name, node_id=f"new-{name}")
             await until(lambda rebuilt=rebuilt: rebuilt.cluster.raft.status.voters.get(rebuilt.cluster.node_id))
             assert rebuilt.cluster.is_in_place()
-            leader = await cluster.wait_for_leader()
-            await until(lambda leader=leader, name=name: f"id-{name}" not in leader.cluster.raft.status.voters)
+            await cluster.wait_for_voters()
         assert set((await cluster.wait_for_leader()).cluster.raft.status.voters) == {"new-s1", "new-s2", "new-s3"}
 
 

@@ -12,7 +12,7 @@ from agent.config.values import Performance, Ports
 from agent.system.runtime import Runtime
 from agent.telemetry import Metrics
 from mesh.errors import NoLeader, OutcomeUnknown, Unreachable
-from mesh.gossip.config import TEST
+from mesh.gossip.config import TEST, GossipConfig
 from mesh.model.autopilot import AutopilotConfig
 from mesh.model.command import Applied, Command
 from mesh.raft.config import RaftConfig
@@ -68,7 +68,8 @@ class Running:
 class World:
     """The agents of one test."""
 
-    def __init__(self, nursery: trio.Nursery, expect: int) -> None:
+    def __init__(self, nursery: trio.Nursery, expect: int, gossip: GossipConfig = TEST) -> None:
+        self._gossip = gossip
         self._nursery = nursery
         self._expect = expect
         self.look_first: Callable[[], bool] = lambda: False  # what the next server is told: see ServerCluster
@@ -105,7 +106,12 @@ class World:
         )
         runtime = Runtime()
         cluster = await open_server(
-            config, runtime, Metrics(runtime.unix_time_s), node_id=node_id or f"id-{name}", gossip=TEST, raft=RAFT
+            config,
+            runtime,
+            Metrics(runtime.unix_time_s),
+            node_id=node_id or f"id-{name}",
+            gossip=self._gossip,
+            raft=RAFT,
         )
         cluster.look_first(self.look_first)
         return await self._start(name, cluster, cluster.run)
@@ -119,7 +125,9 @@ class World:
             ports=Ports(serf_lan=0),
         )
         runtime = Runtime()
-        cluster = ClientCluster(config, runtime, Metrics(runtime.unix_time_s), node_id=f"id-{name}", gossip=TEST)
+        cluster = ClientCluster(
+            config, runtime, Metrics(runtime.unix_time_s), node_id=f"id-{name}", gossip=self._gossip
+        )
         return await self._start(name, cluster, cluster.run)
 
     async def _start(
@@ -154,21 +162,38 @@ class World:
         await until(lambda: self.leader() is not None and self.leader().cluster.raft.lease_valid())
         return self.leader()
 
+    async def wait_for_voters(self) -> None:
+        """Wait until every running server can vote and knows that exactly the running servers are the voters.
+
+        Only then is it safe to kill one. The leader reports a change of voters before the others have stored it.
+        """
+
+        def agreed() -> bool:
+            leader, running = self.leader(), {one.cluster.node_id for one in self.servers()}
+            return (
+                leader is not None
+                and all(peer.is_counted for peer in leader.cluster.raft.status.peers.values())
+                and all(one.cluster.raft.status.voters.keys() == running for one in self.servers())
+            )
+
+        await until(agreed)
+
     def followers(self) -> list[Running]:
         return [one for one in self.servers() if not one.cluster.leadership.is_leader]
 
 
 @asynccontextmanager
-async def world(expect: int = 3) -> AsyncIterator[World]:
+async def world(expect: int = 3, gossip: GossipConfig = TEST) -> AsyncIterator[World]:
     async with trio.open_nursery() as nursery:
-        yield World(nursery, expect)
+        yield World(nursery, expect, gossip)
         nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager
-async def three_servers() -> AsyncIterator[World]:
-    async with world() as made:
+async def three_servers(gossip: GossipConfig = TEST) -> AsyncIterator[World]:
+    async with world(gossip=gossip) as made:
         for name in ("s1", "s2", "s3"):
             await made.start_server(name)
+        await made.wait_for_voters()
         await made.wait_for_leader()
         yield made
