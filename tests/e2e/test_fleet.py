@@ -22,7 +22,7 @@ from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import EndpointConfig, WorkerConfig
-from tests.support.agents.processes import gone, is_alive
+from tests.support.agents.processes import READY_S, gone, is_alive
 from tests.support.agents.workers import Authority
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.peers.socket_peers import Application, Load, Peer, get
@@ -57,7 +57,7 @@ class Host:
 
     async def all_ready(self, supervisor, count=2) -> list[int]:
         """The workers' process IDs, once there are so many."""
-        with trio.fail_after(20):
+        with trio.fail_after(READY_S):
             while len(supervisor.workers) < count:
                 await trio.sleep(0.02)
         pids = [worker.pid for worker in supervisor.workers]
@@ -280,7 +280,7 @@ async def test_while_no_worker_can_be_started_connections_are_refused_and_do_not
 
     monkeypatch.setattr(WorkerStarter, "start", cannot)
     os.kill(pid, signal.SIGKILL)
-    with trio.fail_after(20):
+    with trio.fail_after(READY_S):
         while not host.refuses(OUTBOUND):
             await trio.sleep(0.02)
     monkeypatch.undo()
@@ -323,7 +323,7 @@ async def test_connections_never_wait_for_a_worker_that_the_next_agent_has_no_pl
 
     monkeypatch.setattr(Worker, "drain", callers_come_next)
     await host.supervise(nursery, 1)
-    with trio.fail_after(10):
+    with trio.fail_after(READY_S):
         while not streams:
             await trio.sleep(0.01)
     answers = await trio.to_thread.run_sync(lambda: {get(host.address, OUTBOUND, peer=peer)[0] for peer in streams})
@@ -350,8 +350,10 @@ async def test_workers_whose_agent_has_left_take_calls_until_a_busy_host_has_ano
 
 async def test_an_agent_that_leaves_and_comes_back_costs_no_connection(host_of, nursery, monkeypatch):
     """Its last workers would have stopped accepting by then, and have cut what is open."""
-    monkeypatch.setattr(supervisor_module, "DRAIN_TIMEOUT_S", 2.5)
-    monkeypatch.setattr(supervisor_module, "OUTBOUND_S", 0.4)
+    outbound_s = 4.0  # the time that the next supervisor has to adopt the worker, which takes milliseconds
+    drain_s = outbound_s + OUTBOUND_LAST_S + 0.1
+    monkeypatch.setattr(supervisor_module, "DRAIN_TIMEOUT_S", drain_s)
+    monkeypatch.setattr(supervisor_module, "OUTBOUND_S", outbound_s)
     host = host_of(protocol="tcp")
     to_app = {"endpoints": (EndpointConfig("app", host.address, APP),), "plain": True}
     supervisor = await host.supervise(nursery, 1)
@@ -368,10 +370,10 @@ async def test_an_agent_that_leaves_and_comes_back_costs_no_connection(host_of, 
     await supervisor.stop(drain=True)
     left_at = trio.current_time()
     supervisor = await host.supervise(nursery, 1)
-    while trio.current_time() < left_at + 2.5:
+    while trio.current_time() < left_at + drain_s:
         streams.append(host.stream())
         await all_echo()
-        await trio.sleep(0.1)
+        await trio.sleep(0.25)
     await supervisor.configure(host.config(target=to_app))
     assert await host.all_ready(supervisor, 1) != [old]
     streams.append(host.stream())
@@ -390,7 +392,7 @@ async def test_an_upgraded_agent_replaces_its_workers_under_load(host, nursery, 
     with Load(host.address, OUTBOUND, requests_per_s=100) as load:
         monkeypatch.setattr("agent.workers.adoption.worker_code", lambda: "of another build")
         supervisor = await host.supervise(nursery)
-        with trio.fail_after(10):
+        with trio.fail_after(READY_S):
             while not supervisor.running:
                 await trio.sleep(0.01)
         assert not supervisor.fresh
@@ -409,7 +411,7 @@ async def test_a_worker_that_is_told_to_end_by_a_signal_has_a_successor_at_once(
     assert get(host.address, OUTBOUND, peer=stream)[0] == 200
     os.kill(old, signal.SIGTERM)
     assert await host.statuses() == {200}
-    with trio.fail_after(20):
+    with trio.fail_after(READY_S):
         while await host.all_ready(supervisor, 1) == [old]:  # the signal may still be on its way
             await trio.sleep(0.02)
     stream.close()
@@ -438,7 +440,7 @@ async def test_a_worker_of_the_first_protocol_is_asked_only_what_it_knows(host, 
 
     nursery.start_soon(old_worker)
     supervisor = await host.supervise(nursery, 1)
-    with trio.fail_after(10):
+    with trio.fail_after(READY_S):
         while not supervisor.running:
             await trio.sleep(0.01)
     assert not supervisor.fresh

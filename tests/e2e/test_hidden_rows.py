@@ -79,7 +79,7 @@ def plant_markers(world: World) -> None:
             connection.getresponse().read()
         return PATH.encode() in get(world, "/v1/connect/edges", ROOT)[2]
 
-    wait_until(path_was_seen, timeout_s=60, why=world.agent.log.read_text)
+    wait_until(path_was_seen, why=world.agent.log.read_text)
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ from agent.definitions.acl_rules import RULES_MAX
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX
 from mesh.model.prepared_query import VARIABLES_MAX
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.needs import needs_history
 from tests.tools.record_release import checkout
 
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
@@ -181,6 +182,7 @@ def test_a_binding_rule_cannot_have_a_costly_selector(agent):
     assert status == 500
 
 
+@needs_history
 def test_limits_hold_for_requests_through_a_released_client(tmp_path):
     server = AgentProcess("server", tmp_path, "-server", "-bootstrap-expect=1")
     joins = f"-retry-join={server.gossip_address}", "-retry-interval=1s"
@@ -197,5 +199,6 @@ def test_limits_hold_for_requests_through_a_released_client(tmp_path):
         assert client.request("PUT", "/v1/event/fire/x?node=" + quote(r"\pL{50}|server"))[0] == 200
         wait_until(lambda: PATTERNS in server.log.read_text(), why=server.log.read_text)
     finally:
-        client.kill()
-        server.kill()
+        for agent in (client, server):
+            agent.kill()
+            agent.kill_workers()

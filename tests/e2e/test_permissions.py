@@ -28,7 +28,7 @@ OF_THEIR_OWN = (  # what they ask is no permission: that there is no first token
 
 UNLIKE = (  # two answers never are equal, or always while there is no traffic
     "/v1/mesh/overview", "/v1/mesh/traffic", "/v1/mesh/history", "/v1/mesh/tap", "/v1/mesh/egress",
-    "/v1/internal/ui/exported-services", "/v1/imported-services",  # need a peer; the peering API's trial checks them
+    "/v1/internal/ui/exported-services", "/v1/imported-services",  # need a peer; the peering API's test checks them
 )  # fmt: skip
 
 
@@ -63,9 +63,10 @@ def passing(world: World, method: str, pattern: str) -> set[tuple[str, str]]:
     return found
 
 
-@pytest.fixture(scope="module")
-def one_of_each(tmp_path_factory) -> Iterator[World]:
-    agent = AgentProcess("n1", tmp_path_factory.mktemp("acl"), "-dev", "-proxy-workers=1", settings=SETTINGS)
+@pytest.fixture
+def one_of_each(tmp_path) -> Iterator[World]:
+    """An agent for one test, because each changes it for good."""
+    agent = AgentProcess("n1", tmp_path, "-dev", "-proxy-workers=1", settings=SETTINGS)
     agent.start()
 
     def judges() -> bool:
@@ -76,27 +77,26 @@ def one_of_each(tmp_path_factory) -> Iterator[World]:
 
     try:
         wait_until(judges, why=agent.log.read_text)
+        wait_until(lambda: b"serfHealth" in agent.get(f"/v1/health/node/n1?token={ROOT}"))
         world = World(agent)
         with closing(world.client):
             world.settle()
-            coordinates = "/v1/coordinate/nodes"  # written now and then
-            wait_until(lambda: json.loads(world.client.send("GET", coordinates, token=ROOT)[1]))
             yield world
     finally:
         agent.kill()
 
 
 @pytest.fixture
-def servers_need_a_join_token(one_of_each) -> Iterator[None]:
+def servers_need_a_join_token(one_of_each) -> None:
     """Otherwise a client's join token needs acl:write, too."""
     secured = {"Required": True, "ServersByToken": True}
     wait_until(lambda: one_of_each.client.send("PUT", "/v1/operator/tls", secured, token=ROOT)[0] == 200)
-    yield
-    one_of_each.client.put("/v1/operator/tls", {"Required": False, "ServersByToken": False})
 
 
 @pytest.mark.usefixtures("servers_need_a_join_token")
 def test_only_the_stated_rights_open_each_endpoint(one_of_each):
+    # The leader writes coordinates only every few seconds.
+    wait_until(lambda: json.loads(one_of_each.client.send("GET", "/v1/coordinate/nodes", token=ROOT)[1]))
     wrong = {}
     for method, pattern in PERMISSIONS:
         if pattern in (*LAST, *UNLIKE) or (method, pattern) in OF_THEIR_OWN:

@@ -8,13 +8,16 @@ import pytest
 from consul import Check
 from consul.exceptions import ACLDisabled, BadRequest, ConsulException, NotFound
 
-from tests.support.agents.processes import Cluster, cluster_of, wait_until
+from tests.support.agents.processes import READY_S, Cluster, cluster_of, wait_until
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     settings = {"telemetry": {"prometheus_retention_time": "60s", "disable_hostname": True}}
     with cluster_of(tmp_path_factory.mktemp("consul"), "-proxy-workers=1", clients=1, settings=settings) as made:
+        server = made.servers[0]
+        wait_until(lambda: server.get("/v1/health/state/passing").count(b"serfHealth") == len(made.agents))
+        wait_until(lambda: b"RootCert" in server.get("/v1/connect/ca/roots"))
         yield made
         made.stop()
 
@@ -43,7 +46,7 @@ def test_kv(client):
     client.kv.put("dir/b", "2")
     assert [row["Key"] for row in client.kv.get("dir/", recurse=True)[1]] == ["dir/a", "dir/b"]
     assert client.kv.get("", keys=True, separator="/")[1][:2] == ["dir/", "foo"]
-    assert client.kv.get("foo", consistency="stale")[1]["Value"] == b"more"
+    wait_until(lambda: (client.kv.get("foo", consistency="stale")[1] or {}).get("Value") == b"more")
     assert client.kv.delete("dir/", recurse=True) is True
     assert client.kv.get("dir/", recurse=True)[1] is None
     assert client.kv.delete("foo") is True
@@ -54,19 +57,17 @@ def test_kv(client):
 def test_a_blocking_read_returns_when_another_client_writes(client, local):
     index, _ = client.kv.get("watched")
     seen: list[object] = []
-    watcher = threading.Thread(
-        target=lambda: seen.append(client.kv.get("watched", index=index, wait="30s")[1]["Value"])
-    )
+    watcher = threading.Thread(target=lambda: seen.append(client.kv.get("watched", index=index, wait="5m")[1]["Value"]))
     watcher.start()
     local.kv.put("watched", "now")
-    watcher.join(20)
+    watcher.join(READY_S)
     assert seen == [b"now"]
     local.kv.delete("watched")
 
 
 def test_sessions_and_locks(client):
     key = f"lock/{uuid4()}"  # a lock that its session loses cannot be had anew at once
-    first = client.session.create(name="first", ttl=10, lock_delay=0)
+    first = client.session.create(name="first", ttl=600, lock_delay=0)
     second = client.session.create(node="s1", behavior="delete", checks=[])
     assert {row["ID"] for row in client.session.list()[1]} == {first, second}
     assert second in {row["ID"] for row in client.session.node("s1")[1]}
@@ -75,7 +76,7 @@ def test_sessions_and_locks(client):
     assert client.kv.put(key, "a", acquire=first) is True
     assert client.kv.put(key, "b", acquire=second) is False
     assert client.kv.get(key)[1]["Session"] == first
-    assert client.session.renew(first)["TTL"] == "10s"
+    assert client.session.renew(first)["TTL"] == "600s"
     assert client.kv.put(key, "a", release=second) is False
     assert client.session.destroy(first) is True
     assert client.kv.put(key, "b", acquire=second) is True
@@ -97,6 +98,7 @@ def test_transactions(client):
     with pytest.raises(ConsulException, match="index is stale"):
         client.txn.put([{"KV": {"Verb": "delete", "Key": "a"}}, {"KV": {"Verb": "cas", "Key": "b", "Index": 3}}])
     assert client.kv.get("a")[1]["Value"] == b"value"
+    assert client.kv.delete("a") is True
 
 
 def test_catalog_and_health(client):
@@ -141,7 +143,7 @@ def test_agent(local, cluster):
 
 def test_services_and_checks_of_an_agent(local):
     service = local.agent.service
-    assert service.register("web", service_id="web-1", port=80, tags=["a"], check=Check.ttl("30s"), meta={"v": "1"})
+    assert service.register("web", service_id="web-1", port=80, tags=["a"], check=Check.ttl("1h"), meta={"v": "1"})
     assert list(local.agent.services(filter_expr="Service == web")) == ["web-1"]
     assert local.agent.service_definition("web-1")["Meta"] == {"v": "1"}
     assert local.agent.check.ttl_pass("service:web-1", notes="fine") is True
@@ -149,7 +151,7 @@ def test_services_and_checks_of_an_agent(local):
     assert local.agent.check.ttl_warn("service:web-1") is True
     assert local.agent.checks()["service:web-1"]["Status"] == "warning"
     assert local.agent.check.ttl_fail("service:web-1") is True
-    assert local.agent.check.register("more", check=Check.ttl("10s"), service_id="web-1") is True
+    assert local.agent.check.register("more", check=Check.ttl("1h"), service_id="web-1") is True
     assert set(local.agent.checks()) == {"more", "service:web-1"}
     assert local.agent.check.deregister("more") is True
     assert service.maintenance("web-1", "true", "moved") is True
@@ -203,6 +205,13 @@ def test_prepared_queries(client):
     assert client.catalog.deregister("shops") is True
 
 
+def failure_tolerance(client: consul.Consul) -> int:
+    try:
+        return client.operator.autopilot_health()["FailureTolerance"]
+    except ConsulException:  # status 429, while a server lags behind
+        return 0
+
+
 def test_status_and_operator(client, cluster):
     servers = {server.rpc_address for server in cluster.servers}
     assert client.status.leader() in servers
@@ -210,7 +219,7 @@ def test_status_and_operator(client, cluster):
     assert {row["Address"] for row in client.operator.raft_config()["Servers"]} == servers
     assert client.operator.autopilot_configuration()["LastContactThreshold"] == "200ms"
     assert client.operator.update_autopilot_configuration(cleanup_dead_servers=True, max_trailing_logs=300) is True
-    assert client.operator.autopilot_health()["FailureTolerance"] == 1
+    wait_until(lambda: failure_tolerance(client) == 1)
     assert client.operator.usage()["Usage"]["dc1"]["Nodes"] == 4
     with pytest.raises(ConsulException):
         client.operator.raft_remove_peer(address="127.0.0.9:8300")
@@ -237,6 +246,7 @@ def test_the_leadership_moves_when_asked(cluster):
     client = consul.Consul(host=before.address, port=before.http)
     assert client.operator.raft_transfer_leader() is True
     wait_until(lambda: client.status.leader() not in ("", before.rpc_address))
+    assert cluster.leader() is not before
 
 
 def test_events(client):

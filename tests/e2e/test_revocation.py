@@ -15,7 +15,7 @@ from tests.e2e.route_samples import ROOT, SERVICE, SETTINGS, Client, World, samp
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
 
-END_S = 10.0  # for a loaded machine; the requests ask to wait for five minutes
+END_S = 60.0  # for a loaded machine; the requests ask to wait for five minutes
 SETTLE_S = 0.5
 MANAGEMENT = {"Policies": [{"Name": "global-management"}]}
 LAST_CHUNK = b"0\r\n\r\n"
@@ -79,14 +79,17 @@ def opened(agent: AgentProcess, targets: dict[str, str], token: str) -> Iterator
         yield {name: stack.enter_context(closing(OpenRequest(agent, one, token))) for name, one in targets.items()}
 
 
-def settled(requests: dict[str, OpenRequest]) -> dict[str, OpenRequest]:
-    """Return the requests that stay open, once no more of the others end."""
+def settled(agent: AgentProcess, requests: dict[str, OpenRequest]) -> dict[str, OpenRequest]:
+    """Return the requests that stay open, once no more of the others end although the agent responds to later ones."""
     # A silent agent may merely be busy, above all with its first OpenAPI document.
     still_open({name: requests[name] for name in NEVER_WAIT if name in requests}, END_S)
     names = set(requests)
-    while (left := still_open(requests, SETTLE_S)) != names:
+    while True:
+        wait_until(lambda: agent.get(f"/v1/kv/x?consistent&token={ROOT}"))
+        left = still_open(requests, SETTLE_S)
+        if left == names:
+            return {name: requests[name] for name in names}
         names = left
-    return {name: requests[name] for name in names}
 
 
 @pytest.fixture(scope="module")
@@ -97,11 +100,13 @@ def agents(tmp_path_factory) -> Iterator[dict[str, AgentProcess]]:
     server = AgentProcess("n1", folder, "-dev", "-proxy-workers=1", settings=SETTINGS | limits)
     joins = f"-retry-join={server.gossip_address}", "-retry-interval=1s"
     client = AgentProcess("host", folder, "-proxy-workers=1", *joins, settings=limits)
-    remote = AgentProcess("remote", folder, "-dev", "-datacenter=dc2", f"-retry-join-wan={server.address}")
+    federates = f"-retry-join-wan={server.address}", "-retry-interval-wan=1s"
+    remote = AgentProcess("remote", folder, "-dev", "-datacenter=dc2", *federates)
     made = {"server": server, "client": client, "remote": remote}
     try:
         for agent in made.values():
             agent.start()
+        for agent in made.values():
             wait_until(
                 lambda agent=agent: b"Accessor" in agent.get(f"/v1/acl/token/self?dc=dc1&token={ROOT}"),
                 why=agent.log.read_text,
@@ -132,7 +137,7 @@ def test_deleting_a_token_ends_every_blocking_query_and_stream_and_no_other_chan
     put = world.client.put
     token, other = put("/v1/acl/token", MANAGEMENT), put("/v1/acl/token", MANAGEMENT)
     with opened(agents[role], blocking_targets(world, agents[role]), token["SecretID"]) as everything:
-        requests = settled(everything)
+        requests = settled(agents[role], everything)
         assert set(requests) >= MUST_STAY_OPEN
         put(f"/v1/acl/token/{other['AccessorID']}", method="DELETE")
         put("/v1/acl/policy", {"Name": f"unrelated-{role}", "Rules": 'operator = "read"'})

@@ -3,9 +3,8 @@
 import json
 
 import pytest
-from click.testing import CliRunner
 
-from agent.cli.main import cli
+from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.resources.security_resources import DENY_ALL, manifest
 
@@ -13,8 +12,7 @@ ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 
 
 def mesh(agent: AgentProcess, *args: str, token: str = ROOT_TOKEN, stdin: str = "") -> str:
-    environment = {"MESH_HTTP_ADDR": agent.url, "CONSUL_HTTP_TOKEN": token}
-    return CliRunner().invoke(cli, args, input=stdin, env=environment, catch_exceptions=False).output
+    return run_mesh(agent, *args, token=token, stdin=stdin, status=None).output
 
 
 def new_token(server: AgentProcess, *grants: str) -> dict:

@@ -2,17 +2,15 @@
 
 import http.client
 import json
-import threading
-import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import NamedTuple
 from urllib.parse import quote
 
 import pytest
-from click.testing import CliRunner
 
-from agent.cli.main import cli
+from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
 ROOT = "root"
@@ -144,17 +142,14 @@ def test_a_token_that_is_revoked_while_its_query_waits_gets_no_data(agent):
     secret = agent.token(rules)
     accessor = agent.ask("GET", "acl/token/self", secret).body["AccessorID"]
     index = agent.ask("GET", "kv/other", secret).headers["X-Consul-Index"]
-    heard: list[Said] = []
-    waiting = threading.Thread(
-        target=lambda: heard.append(agent.ask("GET", f"kv/other?index={index}&wait=60s", secret))
-    )
-    waiting.start()
-    time.sleep(0.3)
-    agent.ask("DELETE", f"acl/token/{accessor}")
-    agent.ask("PUT", "kv/other", body="secret news")
-    waiting.join(30)
-    assert heard[0].status == 403, heard
-    assert "ACL not found" in heard[0].body
+    with closing(http.client.HTTPConnection(agent.process.address, agent.process.http, timeout=60)) as waiting:
+        waiting.request("GET", f"/v1/kv/other?index={index}&wait=5m", headers={"X-Consul-Token": secret})
+        assert agent.ask("GET", "kv/other", secret).status == 200  # by now the agent has read the earlier request
+        agent.ask("DELETE", f"acl/token/{accessor}")
+        agent.ask("PUT", "kv/other", body="secret news")
+        response = waiting.getresponse()
+        assert response.status == 403
+        assert b"ACL not found" in response.read()
 
 
 def test_callers_that_ask_the_same_at_once_get_their_own_rows(agent):
@@ -201,6 +196,11 @@ def test_a_service_s_own_token_registers_that_service_and_its_sidecar(agent):
     edge = agent.token('service "edge" { policy = "write" }')
     assert agent.ask("PUT", "agent/service/register", edge, proxy).status == 403
     assert agent.ask("PUT", "connect/intentions/exact?source=web&destination=db", db, {"Action": "allow"}).status == 403
+    for service_id in ("web-2", "db-2"):
+        assert agent.ask("PUT", f"agent/service/deregister/{service_id}").status == 200
+    wait_until(
+        lambda: [len(agent.ask("GET", f"catalog/service/{name}?cached").body) for name in ("web", "db")] == [1, 1]
+    )
 
 
 def test_a_node_s_own_token_registers_that_node_alone(agent):
@@ -275,9 +275,8 @@ def test_what_is_no_token_never_lets_anybody_in(agent):
 
 
 def test_mesh_check_says_what_a_token_may_not_look_at(agent):
-    environment = {"MESH_HTTP_ADDR": f"{agent.process.address}:{agent.process.http}"}
     for token, unknown in (("", "operator:read"), (ROOT, "")):
-        done = CliRunner().invoke(cli, ["check"], env=environment | {"CONSUL_HTTP_TOKEN": token})
-        assert done.exit_code == (1 if unknown else 0), done.output  # without a token, almost nothing is checked
+        # Without a token, almost nothing is checked.
+        done = run_mesh(agent.process, "check", token=token, status=1 if unknown else 0)
         assert ("unknown: " in done.output) == bool(unknown)
         assert unknown in done.output

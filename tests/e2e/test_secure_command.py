@@ -5,20 +5,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 
-from agent.cli.main import cli
 from mesh.ca import agents
+from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
 GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQ=="
 Start = Callable[..., AgentProcess]
-
-
-def mesh(agent: AgentProcess, *args: str, token: str = "", status: int = 0) -> Result:
-    done = CliRunner().invoke(cli, args, env={"MESH_HTTP_ADDR": agent.url, "CONSUL_HTTP_TOKEN": token})
-    assert done.exit_code == status, done.output
-    return done
 
 
 def read(agent: AgentProcess, path: str, token: str = ""):
@@ -55,19 +48,19 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 def test_a_cluster_without_a_gossip_key_is_secured_and_a_second_run_changes_nothing(start: Start):
     server = start("s1", "-dev")
-    first = mesh(server, "secure")
+    first = run_mesh(server, "secure")
     (token,) = first.stdout.split()
     assert "NOT enforced" in first.stderr.splitlines()[-1]
     assert "`mesh acl mode deny`" in first.stderr.splitlines()[-1]
-    shown = mesh(server, "tls", "status").stdout
+    shown = run_mesh(server, "tls", "status").stdout
     assert "NOT enforced" in shown
     assert "closed" not in shown.lower()
     root = root_id(server)
-    assert mesh(server, "secure").stdout == ""
-    assert "needs the management token" in mesh(server, "secure", "-enforce", status=1).stderr
-    assert "ACLs are enforced" in mesh(server, "secure", "-enforce", token=token).stderr
-    assert "Nothing was changed" in mesh(server, "secure", status=1).stderr
-    mesh(server, "secure", token=token)
+    assert run_mesh(server, "secure").stdout == ""
+    assert "needs the management token" in run_mesh(server, "secure", "-enforce", status=1).stderr
+    assert "ACLs are enforced" in run_mesh(server, "secure", "-enforce", token=token).stderr
+    assert "Nothing was changed" in run_mesh(server, "secure", status=1).stderr
+    run_mesh(server, "secure", token=token)
     assert read(server, "/v1/acl/mode") == {"Mode": "deny", "DefaultPolicy": "deny"}
     assert root_id(server) == root
 
@@ -76,7 +69,7 @@ def test_a_cluster_that_enforces_acls_but_has_no_token_yet_is_secured(start: Sta
     acl = {"enabled": True, "default_policy": "deny"}
     server = start("s1", "-dev", f"-encrypt={GOSSIP_KEY}", settings={"acl": acl})
     root = root_id(server)
-    done = mesh(server, "secure")
+    done = run_mesh(server, "secure")
     token = done.stdout.strip()
     (key,) = {key for pool in read(server, "/v1/operator/keyring", token) for key in pool["Keys"]}
     assert key != GOSSIP_KEY
@@ -91,9 +84,9 @@ def test_a_half_finished_run_is_completed_and_an_operators_root_is_kept(start: S
     own_key = {"PrivateKey": agents.key_pem(agents.new_key())}
     server.put("/v1/connect/ca/configuration", {"Provider": "consul", "Config": own_key})
     root = root_id(server)
-    token = mesh(server, "secure", "-enforce").stdout.strip()
+    token = run_mesh(server, "secure", "-enforce").stdout.strip()
     assert server.request("GET", "/v1/kv/a")[0] == 403
-    assert "no secret to renew" in mesh(server, "tls", "renew-secrets", token=token, status=1).stderr
+    assert "no secret to renew" in run_mesh(server, "tls", "renew-secrets", token=token, status=1).stderr
     assert root_id(server) == root
 
 
@@ -104,24 +97,24 @@ def test_nothing_changes_while_an_agent_would_miss_the_new_gossip_key(start: Sta
     client.kill()
     root = root_id(server)
     for command in (("secure",), ("tls", "renew-secrets")):
-        assert "Nothing was changed" in mesh(server, *command, status=1).stderr
+        assert "Nothing was changed" in run_mesh(server, *command, status=1).stderr
     assert (root_id(server), read(server, "/v1/acl/mode")["Mode"]) == (root, "off")
     assert not read(server, "/v1/operator/tls")["Required"]
 
 
 def test_a_host_with_only_a_join_token_rejoins_after_a_restart(start: Start):
     server = start("s1", "-dev", f"-encrypt={GOSSIP_KEY}")
-    token = mesh(server, "secure", "-enforce").stdout.strip()
-    client = start("c1", f"-join-token={mesh(server, 'join-token', 'create', token=token).stdout.strip()}")
+    token = run_mesh(server, "secure", "-enforce").stdout.strip()
+    client = start("c1", f"-join-token={run_mesh(server, 'join-token', 'create', token=token).stdout.strip()}")
     client.stop()
     wait_until(lambda: members(server, token)["c1"][0] == "left")
     client.flags = ()
     client.start()
     wait_until(lambda: members(server, token)["c1"][0] == "alive", why=client.log.read_text)
 
-    assert "Node must be set" in mesh(server, "join-token", "create", "-replace", token=token, status=1).stderr
-    mesh(server, "join-token", "create", "-replace", "-node=c1", token=token)
-    assert mesh(server, "join-token", "list", token=token).stdout.split()[-1] == "yes"
+    assert "Node must be set" in run_mesh(server, "join-token", "create", "-replace", token=token, status=1).stderr
+    run_mesh(server, "join-token", "create", "-replace", "-node=c1", token=token)
+    assert run_mesh(server, "join-token", "list", token=token).stdout.split()[-1] == "yes"
 
 
 def test_a_client_that_cannot_check_a_token_does_not_advise_the_command_that_failed(tmp_path: Path):
@@ -131,7 +124,7 @@ def test_a_client_that_cannot_check_a_token_does_not_advise_the_command_that_fai
     client.start()
     try:
         wait_until(lambda: client.get("/v1/agent/version"), why=client.log.read_text)
-        advice = mesh(client, "join", "127.0.0.1:1", token="a secret", status=1).stderr
+        advice = run_mesh(client, "join", "127.0.0.1:1", token="a secret", status=1).stderr
     finally:
         client.kill()
     assert "-retry-join" in advice
@@ -141,9 +134,9 @@ def test_a_client_that_cannot_check_a_token_does_not_advise_the_command_that_fai
 def test_a_restore_names_an_unknown_datacenter_and_reports_an_adopted_acl_mode(start: Start, tmp_path: Path):
     old, new = start("old", "-dev"), start("new", "-dev")
     assert b"No path to datacenter" in new.request("PUT", "/v1/snapshot?dc=nowhere", b"")[1]
-    token, file = mesh(old, "secure", "-enforce").stdout.strip(), str(tmp_path / "backup")
-    mesh(old, "snapshot", "save", file, token=token)
-    assert "ACLs are enforced" in mesh(new, "snapshot", "restore", file).stderr
-    mesh(new, "acl", "mode", "warn", token=token)
-    assert mesh(new, "snapshot", "restore", file, token=token).stderr == ""
+    token, file = run_mesh(old, "secure", "-enforce").stdout.strip(), str(tmp_path / "backup")
+    run_mesh(old, "snapshot", "save", file, token=token)
+    assert "ACLs are enforced" in run_mesh(new, "snapshot", "restore", file).stderr
+    run_mesh(new, "acl", "mode", "warn", token=token)
+    assert run_mesh(new, "snapshot", "restore", file, token=token).stderr == ""
     assert read(new, "/v1/acl/mode")["Mode"] == "warn"

@@ -1,12 +1,10 @@
 """Two closed datacenters of one real server each, and a client of the second: the tokens of the first count in both."""
 
 import json
-import os
-import subprocess
-import sys
 
 import pytest
 
+from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
 ADMIN = "b1a7f2c0-5d5e-4f0c-9a51-3d1f8f0f7a01"
@@ -29,7 +27,8 @@ def agents(tmp_path_factory):
     file.write_text(FILE % ADMIN)
     server = ("-server", "-bootstrap-expect=1", f"-config-file={file}", "-proxy-workers=1")
     here = AgentProcess("here", folder, *server)
-    there = AgentProcess("there", folder, *server, "-datacenter=dc2", f"-retry-join-wan={here.address}")
+    federating = ("-datacenter=dc2", f"-retry-join-wan={here.address}", "-retry-interval-wan=1s")
+    there = AgentProcess("there", folder, *server, *federating)
     joining = (f"-retry-join={there.gossip_address}", "-retry-interval=1s", "-proxy-workers=1")
     client = AgentProcess("client", folder, "-datacenter=dc2", *joining)
     made = (here, there, client)
@@ -45,12 +44,8 @@ def agents(tmp_path_factory):
             agent.kill_workers()
 
 
-def mesh(agent: AgentProcess, *arguments: str, token: str = ADMIN) -> str:
-    environment = {**os.environ, "MESH_HTTP_ADDR": agent.url, "CONSUL_HTTP_TOKEN": token}
-    command = [sys.executable, "-m", "agent", *arguments]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, env=environment)
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout
+def mesh(agent: AgentProcess, *arguments: str) -> str:
+    return run_mesh(agent, *arguments, token=ADMIN).stdout
 
 
 def knows(agent: AgentProcess, token: str) -> bool:
@@ -90,6 +85,7 @@ def test_a_token_of_the_primary_counts_in_both_until_it_is_deleted(agents, tmp_p
 def test_the_second_says_where_its_tokens_are_from(agents):
     here, there, client = agents
     assert replication(here)["Enabled"] is False
+    wait_until(lambda: replication(there)["Running"] and replication(there)["ReplicatedTokenIndex"])
     for agent in (there, client):
         found = replication(agent)
         assert (found["Enabled"], found["Running"], found["SourceDatacenter"]) == (True, True, "dc1")
@@ -112,3 +108,4 @@ def test_tokens_go_on_while_the_primary_is_away(agents):
     wait_until(lambda: "Remote DC has no server" in replication(client)["LastErrorMessage"])
     here.start()
     wait_until(lambda: status(client, "/v1/acl/tokens?dc=dc1", ADMIN) == 200, why=there.log.read_text)
+    wait_until(lambda: status(here, "/v1/catalog/services?dc=dc2", ADMIN) == 200, why=here.log.read_text)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 
 
 class Screen:
@@ -81,7 +81,7 @@ def test_a_terminal_is_given_back_as_it_was(agent: AgentProcess, end: str) -> No
             os.write(screen.near, b"q")
         else:
             screen.process.send_signal(signal.SIGTERM)
-        assert screen.process.wait(timeout=60) == 0
+        assert screen.process.wait(timeout=READY_S) == 0
         assert screen.after == screen.before
         screen.shows("")
         assert screen._text.endswith("\x1b[?25h\x1b[?1049l")
