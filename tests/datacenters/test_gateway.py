@@ -14,6 +14,7 @@ from tests.support.agents.proxies import GATEWAY, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.gateways.gateway_agent import WAIT_S, Echo, GatewayMesh, gateway_mesh
 from tests.support.gateways.gateway_listeners import browser
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 
 PORT = 8443
@@ -94,7 +95,7 @@ def is_routed(site: GatewayMesh, service: str = "") -> bool:
     zone = site.agent.name, json.loads(site.agent.get("/v1/connect/ca/roots"))["TrustDomain"]
     name = service_server_name(service, *zone) if service else peering_server_name(*zone)
     try:
-        with socket.create_connection((site.addresses["wan"], PORT), 20) as sock:
+        with socket.create_connection((site.addresses["wan"], PORT), DEADLINE_S) as sock:
             browser().wrap_socket(sock, server_hostname=name).close()
     except OSError:
         return False
@@ -189,7 +190,7 @@ def test_a_peer_reaches_only_exported_services(sites):
 def test_a_name_selects_no_cluster_of_the_bootstrap_and_only_local_clients_reach_other_datacenters(sites, proxies):
     def connects(server_name: str) -> bool:
         try:
-            with socket.create_connection((sites.east.addresses["wan"], PORT), 20, ("127.0.0.1", 0)) as sock:
+            with socket.create_connection((sites.east.addresses["wan"], PORT), DEADLINE_S, ("127.0.0.1", 0)) as sock:
                 browser().wrap_socket(sock, server_hostname=server_name).close()
         except OSError:
             return False

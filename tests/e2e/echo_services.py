@@ -12,8 +12,9 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.proxies import Proxies
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.http2_peers import GOOD, GRPC, OK, App, Client, connect
 
 FIRST_APP_PORT, FIRST_SIDECAR_PORT, FIRST_UPSTREAM_PORT = 18000, 21000, 19000
@@ -151,7 +152,7 @@ class World:
         headers: Mapping[str, str] | None = None,
     ) -> Answer:
         """What the caller hears, over a connection of its own."""
-        connection = http.client.HTTPConnection(self.agent.address, self._upstreams[caller, of], timeout=20)
+        connection = http.client.HTTPConnection(self.agent.address, self._upstreams[caller, of], timeout=DEADLINE_S)
         try:
             connection.request(method, path, headers={"Host": of, **(headers or {})})
             return Answer(connection.getresponse())
@@ -162,7 +163,7 @@ class World:
         """Asks whether the instance's sidecar answers somebody without a certificate."""
 
         def answers() -> bool:
-            connection = http.client.HTTPConnection(self.agent.address, self._sidecars[instance], timeout=20)
+            connection = http.client.HTTPConnection(self.agent.address, self._sidecars[instance], timeout=DEADLINE_S)
             try:
                 connection.request("GET", "/")
                 return connection.getresponse().status == 200
@@ -210,5 +211,5 @@ def world(folder: Path, *flags: str) -> Iterator[World]:
         agent.wait_ready()
         yield made
     finally:
-        agent.stop(timeout_s=READY_S)
+        agent.stop()
         made.close()

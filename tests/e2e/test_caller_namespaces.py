@@ -9,7 +9,8 @@ from contextlib import closing
 import pytest
 
 from tests.e2e.echo_services import Shown
-from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.resources.security_resources import manifest, selector
 
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
@@ -27,11 +28,11 @@ def agent(tmp_path):
             yield agent
             application.shutdown()
     finally:
-        agent.stop(timeout_s=READY_S)
+        agent.stop()
 
 
 def ask(agent, method, path, body=None, token=ROOT_TOKEN, port=0):
-    with closing(http.client.HTTPConnection(agent.address, port or agent.http, timeout=20)) as connection:
+    with closing(http.client.HTTPConnection(agent.address, port or agent.http, timeout=DEADLINE_S)) as connection:
         text = body if body is None or isinstance(body, str) else json.dumps(body)
         connection.request(method, path, text, {"X-Consul-Token": token})
         response = connection.getresponse()

@@ -64,8 +64,8 @@ def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path, pro
             server.flags = tuple(flag for flag in server.flags if flag != DENY)  # the state keeps the policy
             client.kill()
             server.start()
-            server.wait_ready()
             client.start(ALLOW)
+            server.wait_ready()
             wait_until(lambda: mesh.ask()[0] == 200)
             assert allows(server) is False
             wait_until(lambda: "is deny, but it is allow on c1" in checked(server))

@@ -8,10 +8,11 @@ from urllib.parse import quote
 import pytest
 
 from tests.e2e.echo_services import FIRST_UPSTREAM_PORT, Answer, Shown, world
-from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.proxies import WORKERS
 from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 from tests.support.credentials.issuers import ISSUER, token
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.needs import needs_history
 from tests.support.resources.security_resources import DENY_ADMIN, JWT_RULES, manifest, selector
 from tests.tools.record_release import checkout
@@ -74,7 +75,7 @@ def test_jwts_are_verified_without_a_declared_protocol_and_tcp_fails_closed(mesh
 def test_a_tcp_connection_from_before_a_resource_does_not_bypass_it(mesh, kind, spec, denial):
     text, forged = manifest(kind, API | spec), {"Authorization": "Bearer forged"}
     mesh.wait(lambda: mesh.ask("/admin", of="api", headers=forged).status == 200)
-    with closing(http.client.HTTPConnection(mesh.agent.address, FIRST_UPSTREAM_PORT, timeout=20)) as connection:
+    with closing(http.client.HTTPConnection(mesh.agent.address, FIRST_UPSTREAM_PORT, timeout=DEADLINE_S)) as connection:
 
         def status() -> int:
             try:
@@ -95,7 +96,7 @@ def test_a_tcp_connection_from_before_a_resource_does_not_bypass_it(mesh, kind, 
 def test_a_tcp_connection_from_before_a_policy_is_closed_once_envoy_has_drained_it(mesh):
     text = manifest("AuthorizationPolicy", API | DENY_ADMIN)
     mesh.wait(lambda: mesh.ask("/admin", of="api").status == 200)
-    with closing(http.client.HTTPConnection(mesh.agent.address, FIRST_UPSTREAM_PORT, timeout=20)) as connection:
+    with closing(http.client.HTTPConnection(mesh.agent.address, FIRST_UPSTREAM_PORT, timeout=DEADLINE_S)) as connection:
 
         def status():
             try:
@@ -173,7 +174,7 @@ def test_reports_show_only_what_the_token_may_read(tmp_path):
     agent = AgentProcess("n1", tmp_path, "-dev", "-proxy-workers=1", settings={"acl": acl})
 
     def ask(method: str, path: str, body: str = "", secret: str = ROOT_TOKEN) -> str:
-        with closing(http.client.HTTPConnection(agent.address, agent.http, timeout=20)) as connection:
+        with closing(http.client.HTTPConnection(agent.address, agent.http, timeout=DEADLINE_S)) as connection:
             connection.request(method, path, body, {"X-Consul-Token": secret})
             response = connection.getresponse()
             return response.read().decode() if response.status == 200 else ""
@@ -205,7 +206,7 @@ def test_reports_show_only_what_the_token_may_read(tmp_path):
             assert [(one in everything, one in less) for one in hidden] == [(True, False)] * len(hidden)
             assert shown in less
     finally:
-        agent.stop(timeout_s=READY_S)
+        agent.stop()
 
 
 @needs_history
@@ -224,6 +225,6 @@ def test_an_older_agent_that_runs_a_selected_service_is_named(mesh, tmp_path, re
         assert [f"the older agent on n{release} (s{release}) {effect}" in one for one in outputs] == [True] * 3
         assert "in effect" not in outputs[1]
     finally:
-        older.stop(timeout_s=READY_S)
+        older.stop()
         older.kill_workers()
     mesh.mesh("delete", "-f", "-", stdin=text)

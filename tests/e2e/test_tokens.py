@@ -38,7 +38,7 @@ class Keys(ThreadingHTTPServer):
     """Where the issuer shows its keys."""
 
     def __init__(self, address):
-        self.status, self.text = 200, jwks()
+        self.status, self.text, self.fetches = 200, jwks(), 0
         super().__init__((address, 0), _Answer)
         self.url = f"http://{address}:{self.server_port}/keys"
         Thread(target=self.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True).start()
@@ -46,6 +46,7 @@ class Keys(ThreadingHTTPServer):
 
 class _Answer(BaseHTTPRequestHandler):
     def do_GET(self):
+        self.server.fetches += 1
         self.send_response(self.server.status)
         self.send_header("Content-Length", str(len(self.server.text)))
         self.end_headers()
@@ -99,14 +100,18 @@ def test_documents_say_whose_tokens_count_and_who_needs_one(mesh, issuer):
     mesh.wait(lambda: mesh.ask("/admin", of="api", headers=bearer(exp=1)).status == 200)
 
 
+def write_provider(mesh, issuer, **remote):
+    """By default the keys are fetched every five minutes, and when a JWT has an unknown key."""
+    keys = {"Remote": {"URI": issuer.url, **remote}}
+    mesh.agent.put("/v1/config", {"Kind": "jwt-provider", "Name": "okta", "Issuer": ISSUER, "JSONWebKeySet": keys})
+
+
 @pytest.fixture
 def admins_only(mesh, issuer):
     """Write intentions that require a JWT with the role `admin`."""
-    remote = {"URI": issuer.url}  # fetched every five minutes, and when a JWT has an unknown key
-    okta = {"Kind": "jwt-provider", "Name": "okta", "Issuer": ISSUER, "JSONWebKeySet": {"Remote": remote}}
     asking = {"Providers": [{"Name": "okta", "VerifyClaims": [{"Path": ["perms", "role"], "Value": "admin"}]}]}
     sources = [{"Name": "web", "Action": "allow"}]
-    mesh.agent.put("/v1/config", okta)
+    write_provider(mesh, issuer)
     mesh.agent.put("/v1/config", {"Kind": "service-intentions", "Name": "api", "JWT": asking, "Sources": sources})
     yield
     for entry in ("service-intentions/api", "jwt-provider/okta"):
@@ -129,11 +134,10 @@ def test_intentions_ask_for_tokens_and_follow_the_issuers_keys(mesh, issuer, adm
     issuer.text = jwks(jwk(key_id="two", number=1))
     mesh.wait(lambda: mesh.ask(of="api", headers=bearer(number=1, key_id="two")).status == 200)
     assert mesh.ask(of="api", headers=bearer()).status == 403
+
+    before = issuer.fetches
+    write_provider(mesh, issuer, CacheDuration="1s")  # another unknown key would cause a fetch only after 10 s
+    mesh.wait(lambda: issuer.fetches >= before + 2)
     issuer.status = 503
-
-    def is_away():
-        mesh.ask(of="api", headers=bearer())
-        return "returned HTTP 503" in mesh.mesh("proxy-config", "listeners")
-
-    mesh.wait(is_away)
+    mesh.wait(lambda: "returned HTTP 503" in mesh.mesh("proxy-config", "listeners"))
     assert mesh.ask(of="api", headers=bearer(number=1, key_id="two")).status == 200

@@ -13,7 +13,8 @@ from tests.support.agents.meshed_cluster import APP_PORT, TO_API, TO_ECHO, meshe
 from tests.support.agents.processes import wait_until
 from tests.support.agents.proxies import CALLER, WORKERS
 from tests.support.agents.proxy_fixtures import ALL_SIDES, DEFAULT_SIDES, run_on
-from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer, get
+from tests.support.host.deadlines import DEADLINE_S
+from tests.support.peers.socket_peers import Load, Peer, get
 from tests.support.resources.field_table import manifest
 
 WORKER_COUNT = 2  # of each agent, unless Envoy runs sidecars
@@ -24,7 +25,11 @@ RETRIES, CONCURRENT_RETRIES = 7, 99
 @pytest.fixture(scope="module")
 def shared_world(tmp_path_factory, proxies):
     """Every test leaves the cluster complete and healthy. At the end, all agents must stop without a traceback."""
-    settings = {"connect": {"test_ca_leaf_root_change_spread": "1s"}, **proxies.agent_settings()}
+    settings = {
+        "connect": {"test_ca_leaf_root_change_spread": "1s"},
+        "gossip_lan": {"leave_propagate_delay": "500ms"},
+        **proxies.agent_settings(),
+    }
     servers = 3 if proxies.name in (WORKERS, *DEFAULT_SIDES) else 1  # the tests of outages run only on these
     workers = f"-proxy-workers={WORKER_COUNT if proxies.name == WORKERS else 1}"
     with meshed(
@@ -56,7 +61,7 @@ def load(world):
 @pytest.fixture
 def stream(world):
     """A TCP stream from web to echo that has carried bytes."""
-    peer = Peer(socket.create_connection((world.web.address, TO_ECHO), TIMEOUT_S))
+    peer = Peer(socket.create_connection((world.web.address, TO_ECHO), DEADLINE_S))
     assert echoes(peer)
     yield peer
     peer.close()
@@ -87,7 +92,7 @@ def echoes(peer):
 
 
 def new_stream_works(world):
-    with socket.create_connection((world.web.address, TO_ECHO), TIMEOUT_S) as sock:
+    with socket.create_connection((world.web.address, TO_ECHO), DEADLINE_S) as sock:
         return echoes(Peer(sock))
 
 
@@ -126,33 +131,6 @@ def test_the_leaders_death_costs_no_request_and_writes_resume(world, load, strea
     assert echoes(stream)
 
 
-def test_every_agent_knows_who_calls_whom_and_what_has_changed(world, load):
-    """Also one that was away when it happened."""
-
-    def edge(agent):
-        edges = json.loads(agent.get("/v1/mesh/traffic?window=600&service=api"))["Edges"]
-        return next((one for one in edges if one["Requests"] > 100), None)
-
-    load.wait(100)
-    for agent in (world.web, *world.cluster.servers):
-        wait_until(lambda asked=agent: edge(asked))
-    found = edge(world.web)
-    assert (found["Source"], found["P99Ms"] > 0) == ("web", True)
-    assert found["Failed"] < found["Requests"]  # other tests here have calls fail
-    leader = world.cluster.leader()
-    server = next(one for one in world.cluster.servers if one is not leader)
-    server.kill()
-    world.web.put("/v1/config", {"Kind": "service-defaults", "Name": "elsewhere", "Protocol": "http"})
-    server.start()
-    server.wait_ready()
-
-    def changes():
-        return {change["Subject"] for change in json.loads(server.get("/v1/mesh/history"))["Changes"]}
-
-    wait_until(lambda: "service-defaults elsewhere" in changes(), why=lambda: str(changes()))
-    world.web.request("DELETE", "/v1/config/service-defaults/elsewhere")
-
-
 def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, stream):
     """The caller's agent and one server are away when the root changes, and the leader dies right after it."""
     caller, other = world.cluster.clients
@@ -173,7 +151,7 @@ def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, str
     assert (old["Active"], new["Active"], new["PrivateKeyType"]) == (False, True, "rsa")
     for agent in (leader, caller):
         agent.start()
-        agent.wait_ready()
+    world.cluster.wait_ready()
     wait_until(lambda: all(world.proxies.has_intermediate(caller, service) for service in ("web", "api")))
     world.wait_instances("c1", "c2")
     load.wait(100)
@@ -256,12 +234,39 @@ def test_checks_and_exposed_paths_go_through_the_sidecar(world):
 def test_a_deny_closes_matching_streams_and_leaves_other_traffic_alone(world, load, stream):
     world.cluster.clients[1].intend("web", "echo", "deny")
     assert stream.at_end()
-    with socket.create_connection((world.web.address, TO_ECHO), TIMEOUT_S) as refused:
+    with socket.create_connection((world.web.address, TO_ECHO), DEADLINE_S) as refused:
         assert Peer(refused).at_end()
     world.cluster.clients[1].intend("web", "echo", "allow")
     wait_new_stream(world)
     load.wait(50)
     assert load.failures == []
+
+
+def test_every_agent_knows_who_calls_whom_and_what_has_changed(world, load):
+    """Also one that was away when it happened."""
+
+    def edge(agent):
+        edges = json.loads(agent.get("/v1/mesh/traffic?window=600&service=api"))["Edges"]
+        return next((one for one in edges if one["Requests"] > 100), None)
+
+    load.wait(100)
+    for agent in (world.web, *world.cluster.servers):
+        wait_until(lambda asked=agent: edge(asked))
+    found = edge(world.web)
+    assert (found["Source"], found["P99Ms"] > 0) == ("web", True)
+    assert found["Failed"] < found["Requests"]  # other tests here have calls fail
+    leader = world.cluster.leader()
+    server = next(one for one in world.cluster.servers if one is not leader)
+    server.kill()
+    world.web.put("/v1/config", {"Kind": "service-defaults", "Name": "elsewhere", "Protocol": "http"})
+    server.start()
+    server.wait_ready()
+
+    def changes():
+        return {change["Subject"] for change in json.loads(server.get("/v1/mesh/history"))["Changes"]}
+
+    wait_until(lambda: "service-defaults elsewhere" in changes(), why=lambda: str(changes()))
+    world.web.request("DELETE", "/v1/config/service-defaults/elsewhere")
 
 
 @run_on(*ALL_SIDES)
@@ -388,6 +393,6 @@ def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, 
 
 
 def test_everyone_stops_in_time_and_has_logged_no_traceback(tmp_path):
-    with meshed(tmp_path, servers=1, clients=1) as world:
+    with meshed(tmp_path, "-proxy-workers=1", servers=1, clients=1) as world:
         wait_new_stream(world)
         world.cluster.stop()

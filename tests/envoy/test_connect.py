@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.agents.processes import READY_S, wait_until
+from tests.support.agents.processes import wait_until
 from tests.support.gateways.gateway_agent import gateway_mesh, listens
 from tests.support.host.loopback import loopback_address
 from tests.support.host.needs import needs
@@ -170,7 +170,7 @@ def test_a_gateway_is_taken_over_and_given_back(mesh):
     )
     assert not listens(address, 8081)
     assert mesh.wait_output("no Envoy is connected")["Status"] == "critical"
-    assert mesh.agent.stop(timeout_s=READY_S) == 0
+    assert mesh.agent.stop() == 0
     mesh.agent.start()
     mesh.agent.wait_ready()
     assert mesh.wait_output("no Envoy is connected")["Status"] == "critical"

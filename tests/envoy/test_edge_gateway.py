@@ -13,6 +13,7 @@ from tests.support.gateways import gateway_api
 from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh
 from tests.support.gateways.gateway_listeners import browser
 from tests.support.gateways.istio_gateways import SELECTOR, gateway, routes, server, to
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.external_servers import ExternalCa
 
 pytestmark = run_on(GATEWAY)
@@ -67,7 +68,7 @@ def test_only_a_trusted_proxy_may_send_a_proxy_protocol_header(mesh):
 
     def response(source: str) -> bytes:
         try:
-            with socket.create_connection((mesh.addresses["balanced"], mesh.port(80)), 20, (source, 0)) as sock:
+            with socket.create_connection((mesh.addresses["balanced"], mesh.port(80)), DEADLINE_S, (source, 0)) as sock:
                 sock.sendall(
                     b"PROXY TCP4 198.51.100.7 10.0.0.1 5 80\r\nGET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"
                 )

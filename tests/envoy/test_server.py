@@ -19,7 +19,7 @@ from agent.xds.ads import STREAMS_MAX
 from agent.xds.grpc import MESSAGE_BYTES_MAX
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
 from mesh.envoy.resources import CLUSTER, ENDPOINTS, LISTENER
-from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.envoy.envoy_peer import running
 from tests.support.envoy.xds_client import DELTA, XdsClient
 from tests.support.host.loopback import free_ports
@@ -58,7 +58,7 @@ def xds_server(folder):
         register(agent, "idle", 21010)
         agent.register("builtin", APPLICATION, sidecar_port=21011)
         yield agent
-        assert agent.stop(timeout_s=READY_S) == 0
+        assert agent.stop() == 0
         assert "Traceback" not in agent.log.read_text(), agent.log.read_text()
     finally:
         agent.kill()

@@ -49,11 +49,12 @@ from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess
 from tests.support.envoy import envoy_peer
 from tests.support.envoy.envoy_static import serving
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.host.needs import needs
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 from tests.support.peers.http2_peers import connect
-from tests.support.peers.socket_peers import TIMEOUT_S, Peer
+from tests.support.peers.socket_peers import Peer
 
 pytestmark = needs("envoy")
 
@@ -198,7 +199,7 @@ class World:
     def get(self, name, path="/", host="api", **headers):
         """Return the status, and what the server saw."""
         lines = "".join(f"{key.replace('_', '-')}: {value}\r\n" for key, value in headers.items())
-        with socket.create_connection(("127.0.0.1", self.ports[name]), TIMEOUT_S) as sock:
+        with socket.create_connection(("127.0.0.1", self.ports[name]), DEADLINE_S) as sock:
             sock.sendall(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{lines}\r\n".encode())
             head, body = Peer(sock).read_message()
         return int(head.split()[1]), json.loads(body) if body.startswith(b"{") else {}
@@ -272,7 +273,7 @@ def test_a_server_that_cannot_be_verified_gets_no_request(world, name):
 
 def test_tls_is_originated_with_the_client_certificate(world):
     assert [world.get("originated")[1][key] for key in ("sni", "client")] == [NAME, ["client.example.test"]]
-    wait_until(lambda: world.get("by name")[1].get("sni") == "localhost", timeout_s=TIMEOUT_S)
+    wait_until(lambda: world.get("by name")[1].get("sni") == "localhost", timeout_s=DEADLINE_S)
 
 
 def test_endpoints_at_one_address_keep_their_own_server_names(world):
@@ -307,7 +308,7 @@ def test_an_http2_client_reaches_an_http1_application(world, name, server):
 
 @pytest.mark.parametrize(("host", "location"), [("api", "https://api/secure"), ("api:81", "https://api:443/secure")])
 def test_a_redirect_omits_the_default_port_unless_the_request_has_another(world, host, location):
-    with socket.create_connection(("127.0.0.1", world.ports["routes"]), TIMEOUT_S) as sock:
+    with socket.create_connection(("127.0.0.1", world.ports["routes"]), DEADLINE_S) as sock:
         sock.sendall(f"GET /secure HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
         assert f"location: {location}\r\n".encode() in Peer(sock).read_head()
 

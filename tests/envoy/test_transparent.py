@@ -21,6 +21,7 @@ from mesh.proxy.sidecar_config import (
 from tests.agent.dataplane.redirection import APPLICATION_USER, RULES, TRANSPARENT
 from tests.support.agents.workers import Authority
 from tests.support.envoy.envoy_static import serving
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 from tests.support.host.needs import needs
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
@@ -79,7 +80,7 @@ def host():
     with hosts(1) as (made,), made.entered(), contextlib.ExitStack() as stack:
         for address in (OUTSIDE, DENIED, LISTED, CLUSTER_IP):
             ip(f"address add {address}/32 dev eth0")
-        subprocess.run(["nft", "-f", "-"], input=RULES, text=True, check=True, timeout=10)
+        subprocess.run(["nft", "-f", "-"], input=RULES, text=True, check=True, timeout=DEADLINE_S)
         for name, address in (("entry", ENTRY), *(("dialed", one) for one in (OUTSIDE, DENIED, LISTED, CLUSTER_IP))):
             for port, certificate in ((WEB, None), (TLS, CERTIFICATE), (RESTRICTED, CERTIFICATE)):
                 stack.enter_context(ExternalServer(certificate, address=address, port=port, name=name))

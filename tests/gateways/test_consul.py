@@ -16,6 +16,7 @@ from tests.support.agents.proxy_fixtures import run_on
 from tests.support.credentials import issuers
 from tests.support.gateways.consul_gateways import api_gateway, http_route, rule
 from tests.support.gateways.gateway_agent import WAIT_S, GatewayMesh, gateway_mesh
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
@@ -290,7 +291,7 @@ def test_a_transparent_caller_reaches_the_addresses_and_names_of_destinations_th
     rules = f"table inet redirected {{ chain output {{ type nat hook output priority -100; {redirect}; }}; }}"
     with hosts(1) as (host,), host.entered():
         ip(*(f"address add 192.0.2.{number}/32 dev lo" for number in (1, 2, 3)))
-        subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True, timeout=10)
+        subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True, timeout=DEADLINE_S)
 
         def get(address, name, path="/"):
             try:

@@ -8,9 +8,10 @@ import threading
 import time
 from http.client import HTTPConnection
 
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
-LIMIT_S = 20.0
+LIMIT_S = DEADLINE_S
 HTTP = "type.googleapis.com/envoy.extensions.filters"
 
 

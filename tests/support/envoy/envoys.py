@@ -10,6 +10,7 @@ from pathlib import Path
 from mesh.envoy.bootstrap import AgentAddress, BootstrapArguments, bootstrap
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.proxies import BOTH, CALLEE, CALLER, GATEWAY, Instance, Proxies
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
 GRPC_PORT = 8502
@@ -47,7 +48,7 @@ class Envoy:
 
     def admin(self, path: str) -> str:
         """Return a page of the admin interface, or "" if it is not served."""
-        with suppress(OSError), closing(http.client.HTTPConnection(*self._admin, timeout=20)) as connection:
+        with suppress(OSError), closing(http.client.HTTPConnection(*self._admin, timeout=DEADLINE_S)) as connection:
             connection.request("GET", path)
             response = connection.getresponse()
             return response.read().decode() if response.status == 200 else ""
