@@ -12,7 +12,7 @@ from mesh.model.formats import knows
 from tests.support.agents.meshed_cluster import TO_API, meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history
-from tests.support.peers.socket_peers import Load
+from tests.support.peers.socket_peers import Load, back_off
 from tests.tools.record_release import FORMAT_LEVELS, RELEASES, ROOT, checkout
 
 pytestmark = needs_history
@@ -41,12 +41,14 @@ class Writer:
 
     def _run(self) -> None:
         while not self._ended.wait(1 / WRITES_PER_S):
+            started = time.monotonic()
             with self._between:
                 status, said = self.agent.request("PUT", f"/v1/kv/n/{self.count}", b"%d" % self.count)
                 if status == 200 and said.strip() == b"true":
                     self.count += 1
                 else:
                     self.failures.append((self.count, status, said))
+            back_off(time.monotonic() - started)
 
     def use(self, agent: AgentProcess) -> None:
         """From now on another one; returns when nothing is under way at the last."""
@@ -83,7 +85,7 @@ def test_a_running_cluster_is_closed_and_no_request_fails(release: str, tmp_path
         cluster, (web, *rest, other) = world.cluster, world.cluster.clients
         session = json.loads(web.put("/v1/session/create", {"Checks": [], "TTL": "1h"}))["ID"]
         assert web.put(f"/v1/kv/lock?acquire={session}", "held").strip() == b"true"
-        with Load(world.web.address, TO_API) as load, Writer(other) as writer:
+        with Load(world.web.address, TO_API, backs_off=True) as load, Writer(other) as writer:
             load.wait(50)
             for number, server in enumerate(cluster.servers, start=1):
                 upgrade(server)
@@ -116,7 +118,8 @@ def test_a_running_cluster_is_closed_and_no_request_fails(release: str, tmp_path
                 lost.start()
                 lost.wait_ready()
                 load.wait(100)
-            time.sleep(1)
+            written = writer.count
+            wait_until(lambda: writer.count > written + 10, why=lambda: str(writer.failures[-5:]))
         assert load.failures == []
         assert all(any(text in said for text in UNKNOWN) for *_, said in writer.failures), writer.failures
         found = json.loads(web.get("/v1/kv/n/?keys&consistent"))

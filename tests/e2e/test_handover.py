@@ -55,10 +55,10 @@ def ask_at_length(address, port):
 def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(release, tmp_path):
     settings = {"leave_on_terminate": False}
     with meshed(tmp_path, servers=1, settings=settings, checkout=checkout(release)) as world:
-        allowed = {"protocol": "http", "max_request_headers_kb": 2 * LARGE // 1024}
+        allowed = {"max_request_headers_kb": 2 * LARGE // 1024}
         world.web.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": allowed})
         stream = carried_stream(world.web.address)
-        with Load(world.web.address, TO_API) as load:
+        with Load(world.web.address, TO_API, backs_off=True) as load:
             load.wait(50)
             for agent in world.cluster.clients:
                 assert echoes(stream)

@@ -176,14 +176,21 @@ def get(address, port, *, path="/", peer=None, host="test"):
             own.close()
 
 
+def back_off(took_s):
+    """Pause after a slow request. Otherwise a fixed rate saturates a slow machine, and starves processes that start."""
+    if took_s > 0.01:
+        time.sleep(min(10 * took_s, 2.0))
+
+
 class Load:
     """A steady stream of GETs over kept-alive connections, a new one now and then, and whenever an answer says that it
     is the last; what they met is kept.
     """
 
-    def __init__(self, address, port, *, requests_per_s=300, connections=8, host="test"):
+    def __init__(self, address, port, *, requests_per_s=300, connections=8, host="test", backs_off=False):
         self._address = (address, port)
         self._host = host
+        self._backs_off = backs_off
         self._interval_s = connections / requests_per_s
         self._ended = threading.Event()
         self._threads = [
@@ -214,7 +221,9 @@ class Load:
                 self.answers[body.decode()] += 1
             else:
                 self.failures.append((round(started, 3), status, body))
-            self.latencies_s.append(time.monotonic() - started)
+            self.latencies_s.append(took_s := time.monotonic() - started)
+            if self._backs_off:
+                back_off(took_s)
             if peer is not None and (peer.told_to_close or rng.random() < 0.02):
                 peer.close()
                 peer = None
@@ -238,7 +247,9 @@ class Load:
     def wait(self, count):
         """Until so many more requests are answered."""
         target = self.answers.total() + count
-        deadline = time.monotonic() + TIMEOUT_S
-        while self.answers.total() < target:
+        last, deadline = -1, 0.0
+        while (total := self.answers.total()) < target:
+            if total > last:  # the deadline is for each response, so that the machine's speed does not matter
+                last, deadline = total, time.monotonic() + 2 * TIMEOUT_S
             assert time.monotonic() < deadline, self.failures[-5:]
             time.sleep(0.01)
