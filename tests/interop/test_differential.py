@@ -66,7 +66,7 @@ def compare(routes, play, conversation_of):
 def go(tmp_path_factory):
     """The port of Go's server, and the function that plays conversations with it."""
     if not has_go():
-        pytest.skip(f"needs Go 1.{GO_MINOR_MIN} or later")
+        pytest.skip(f"needs Go 1.{GO_MINOR_MIN} or later: run `.ci/install go`")
     (port,) = free_ports(1)
     with go_peer(tmp_path_factory.mktemp("go"), [f"127.0.0.1:{port}"]) as play:
         play(f"127.0.0.1:{port}", [], http2=False)  # the server listens once this returns

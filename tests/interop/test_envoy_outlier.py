@@ -7,6 +7,8 @@ import os
 import random
 import time
 
+from msgspec.structs import replace
+
 from mesh.proxy.outlier import EJECTION_KINDS, OutlierDetector
 from mesh.traffic.policy import OutlierDetection
 from tests.support.envoy.envoy_peer import LIMIT_S, endpoint, envoy, hosts
@@ -19,7 +21,8 @@ REQUESTS = 60  # for each policy
 HOSTS = 6  # that listen; one more does not
 ANSWERS = ["200", "204", "404", "429", "500", "501", "502", "503", "504", "599", "reset", "garbage", "slow"]
 NEVER_S = 3600.0
-INTERVAL_S = 0.4
+# A batch of requests must fit into one interval. A machine that is too slow for an interval takes the next one.
+INTERVALS_S = (0.4, 1.0, 3.0, 10.0)
 BATCHES = 3  # of requests that statistics are made of, for each policy
 NOT_ENVOYS = "error_statuses", "uneject_on_passing_check"
 SEED = int(os.environ.get("OUTLIER_SEED", "1"))
@@ -159,7 +162,6 @@ def _statistics_policy(rng, **enforcing):
         consecutive_gateway_failure=1,
         enforcing_consecutive_gateway_failure=100,
         max_ejection_percent=100,
-        interval_s=INTERVAL_S,
         base_ejection_time_s=0.001,  # until the next tick
         max_ejection_time_s=0.001,
         success_rate_minimum_hosts=rng.randint(3, 5),
@@ -203,13 +205,13 @@ def _batch_agrees(rng, peer, name, policy):
             _tell(detector, host, answer, 0.1, alive=True)
     _send(peer, name, marker, "503")
     _tell(detector, marker, "503", 0.1, alive=True)
-    if time.monotonic() - began > 0.7 * INTERVAL_S:
+    if time.monotonic() - began > 0.7 * policy.interval_s:
         return False
     _, ejected = _wait_for_tick(peer, name, marker, began)
     after = _counters(peer, name)
-    if time.monotonic() - began > 1.7 * INTERVAL_S:  # a further tick may have restored the ejected hosts
+    if time.monotonic() - began > 1.7 * policy.interval_s:  # a further tick may have restored the ejected hosts
         return False
-    detector.tick(INTERVAL_S)
+    detector.tick(policy.interval_s)
     assert ejected == [detector.is_ejected(str(number)) for number in range(HOSTS)]
     ours = _counted(detector)
     del ours["active"]
@@ -223,12 +225,12 @@ def test_envoy_judges_by_statistics_as_we_do(tmp_path):
         "rate": _statistics_policy(rng),
         "percentage": _statistics_policy(rng, enforcing_success_rate=0, enforcing_failure_percentage=100),
     }
+    due = [name for name in policies for _ in range(BATCHES)]
     with hosts(HOSTS) as (ports, _dead):
-        ports_of = dict.fromkeys(policies, ports)
-        with _envoy(tmp_path, policies, ports_of) as peer:
-            for name, policy in policies.items():
-                agreed = 0
-                deadline = time.monotonic() + LIMIT_S
-                while agreed < BATCHES:
-                    agreed += _batch_agrees(rng, peer, name, policy)
-                    assert time.monotonic() < deadline, "this machine is too slow for the interval"
+        for interval_s in INTERVALS_S:
+            policies = {name: replace(policy, interval_s=interval_s) for name, policy in policies.items()}
+            with _envoy(tmp_path, policies, dict.fromkeys(policies, ports)) as peer:
+                due = [name for name in due if not _batch_agrees(rng, peer, name, policies[name])]
+            if not due:
+                break
+    assert due == [], "no interval was long enough for these batches"

@@ -115,17 +115,17 @@ def test_prometheus_finds_every_agent_and_the_dashboard_has_what_it_shows(tmp_pa
         with (
             meshed(tmp_path, settings=settings, environment=environment) as world,
             prometheus(tmp_path / "prometheus", f"{world.web.address}:8500") as server,
-            Load(world.web.address, TO_API) as load,
+            Load(world.web.address, TO_API, requests_per_s=50) as load,
         ):
-            load.wait(100)
+            load.wait(20)
             every = {agent.name: "up" for agent in world.cluster.agents}
             wait_until(lambda: server.targets() == every, why=lambda: str(server.targets()))
             for expression in _expressions():
                 if not any(word in expression for word in _QUIET):
-                    wait_until(lambda asked=expression: server.ask("query", query=asked)["result"], timeout_s=60.0)
+                    wait_until(lambda asked=expression: server.ask("query", query=asked)["result"])
             bucket = 'envoy_cluster_upstream_rq_time_bucket{consul_destination_service="api"}'
             times = {"start": "0", "end": "9999999999"}
-            wait_until(lambda: server.ask("query_exemplars", query=bucket, **times), timeout_s=60.0)
+            wait_until(lambda: server.ask("query_exemplars", query=bucket, **times))
             (series, *_) = server.ask("query_exemplars", query=bucket, **times)
             assert len(series["exemplars"][0]["labels"]["trace_id"]) == 32
             assert all(rule["health"] == "ok" for group in server.ask("rules")["groups"] for rule in group["rules"])

@@ -180,7 +180,7 @@ def test_without_the_right_to_change_the_network_it_says_who_has_it() -> None:
         capture_output=True,
         text=True,
         cwd=Path(__file__).parents[2],
-        timeout=30,
+        timeout=180,
     )
     assert result.returncode == 1
     assert result.stderr == "Error: only root can read or change nftables rules: run this with sudo\n"

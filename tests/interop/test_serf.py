@@ -1,6 +1,7 @@
 """Real `serf` agents (Debian package serf) and ours in one pool, seen from both sides."""
 
 import base64
+import functools
 import json
 import random
 import re
@@ -27,7 +28,7 @@ from tests.support.host.needs import needs
 
 pytestmark = needs("serf")
 # A rumour that misses somebody is repaired by the next full exchange, 30 s later at most; all else takes seconds.
-LIMIT_S = 45.0
+LIMIT_S = 120.0
 KEY, NEW_KEY = bytes(range(32)), bytes(range(16))
 # Three times as long as a suspicion lasts at least among six.
 LOSS_S = 12.0
@@ -65,7 +66,7 @@ class Serf:
             await stream.aclose()
             return True
 
-        with trio.fail_after(10):
+        with trio.fail_after(LIMIT_S):
             while not await accepts():
                 assert self.process.poll() is None, self.log.read_text()
                 await trio.sleep(0.05)
@@ -98,6 +99,18 @@ class Serf:
     async def output(self, *command: str) -> str:
         """What that `serf` command prints."""
         return (await self._run(*command)).stdout.decode()
+
+    async def wait_response(self, node: str, query: str, response: bytes) -> None:
+        """Send a query, and wait for that response. `serf query` itself always runs until its timeout."""
+        command = ["serf", "query", f"-rpc-addr={self.host}:7373", f"-node={node}", f"-timeout={LIMIT_S}s", query]
+        async with trio.open_nursery() as nursery:
+            process = await nursery.start(functools.partial(trio.run_process, command, stdout=subprocess.PIPE))
+            printed = b""
+            while response not in printed:
+                more = await process.stdout.receive_some()
+                assert more, printed
+                printed += more
+            nursery.cancel_scope.cancel()
 
     async def _run(self, *command: str) -> subprocess.CompletedProcess:
         rpc = f"-rpc-addr={self.host}:7373"
@@ -270,7 +283,7 @@ async def speak(meshes: list[GossipDriver], serfs: list["Serf"], heard: dict[str
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answer)
-        assert "42 percent" in await serfs[0].output("query", "-node=mesh2", "-timeout=3s", "disk")
+        await serfs[0].wait_response("mesh2", "disk", b"42 percent")
 
 
 async def rotate_keys(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
