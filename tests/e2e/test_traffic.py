@@ -43,6 +43,9 @@ def shared_world(tmp_path_factory, proxies):
 def world(shared_world):
     """The cluster, once it has recovered from the previous test."""
     world = shared_world
+    for agent in world.cluster.agents:
+        if not agent.alive:  # a test has failed during an outage
+            agent.start()
     wait_voters(world, world.web)
     if world.proxies.name == WORKERS:
         wait_until(lambda: all(len(serving_workers(agent)) == WORKER_COUNT for agent in world.cluster.clients))

@@ -38,15 +38,16 @@ def mesh(tmp_path_factory, proxies):
         yield running
 
 
-def serve(mesh, name, **config):
+def serve(mesh, name, backend="web", **config):
     mesh.gateway(name, config=config)
     mesh.apply(
-        gateway_api.gateway(name=name), gateway_api.route(name, gateway_api.to("web"), parentRefs=[{"name": name}])
+        gateway_api.gateway(name=name), gateway_api.route(name, gateway_api.to(backend), parentRefs=[{"name": name}])
     )
 
 
 def test_a_clients_claims_about_itself_are_replaced(mesh):
-    serve(mesh, "open")
+    mesh.backend("relayed")  # its sidecar relays TCP, so it neither adds nor removes a header
+    serve(mesh, "open", "relayed")
     response = mesh.wait(host="shop.test", headers=CLAIMS)
     received = response.received["headers"]
     described = [received.pop(f"x-forwarded-{name}") for name in ("for", "proto", "host", "port")]
