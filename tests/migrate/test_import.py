@@ -1,4 +1,4 @@
-"""`mesh migrate consul` between a real Consul and a real Mesh server. The trials share both, and run in order."""
+"""`mesh migrate consul` between a real Consul and a real Mesh server."""
 
 import base64
 import json
@@ -57,7 +57,7 @@ class World(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory):
+def servers(tmp_path_factory):
     folder = tmp_path_factory.mktemp("import")
     consul, mesh = consul_server(folder), mesh_server(folder)
     with running(consul, mesh):
@@ -68,6 +68,22 @@ def world(tmp_path_factory):
             agent.write("/v1/kv/ready/?recurse", None, "DELETE")  # `running` wrote it
         ids = fill(consul, consul.read("/v1/connect/ca/roots")["Roots"][0]["RootCert"])
         yield World(consul, mesh, ids, consul.save_snapshot(folder / "consul.snap"))
+
+
+@pytest.fixture
+def world(servers):
+    """Consul with the sample data, and Mesh without any. Both are restored from snapshots afterwards."""
+    snapshots = {agent: agent.get("/v1/snapshot") for agent in (servers.consul, servers.mesh)}
+    yield servers
+    for agent, snapshot in snapshots.items():
+        status, body = agent.request("PUT", "/v1/snapshot", snapshot)
+        assert status == 200, body
+
+
+@pytest.fixture
+def imported(world):
+    """The same servers after an import of the sample data."""
+    assert world.report("-snapshot", world.snapshot)["Counts"] == COUNTS
 
 
 COUNTS = {
@@ -94,7 +110,7 @@ def test_a_dry_run_reports_the_same_for_both_sources_and_writes_nothing(world):
 def test_bad_sources_and_tokens_are_named_and_import_nothing(world, tmp_path):
     rules = 'acl = "read"\nkey_prefix "" { policy = "read" }'
     world.consul.write("/v1/acl/policy", {"Name": "auditor", "Rules": rules})
-    blind = world.consul.write("/v1/acl/policy", {"Name": "blind", "Rules": 'key_prefix "secret/" { policy = "deny" }'})
+    world.consul.write("/v1/acl/policy", {"Name": "blind", "Rules": 'key_prefix "secret/" { policy = "deny" }'})
     tokens = [
         world.consul.write("/v1/acl/token", {"Policies": [{"Name": name} for name in names]})
         for names in (["auditor"], ["global-management", "blind"])
@@ -121,10 +137,6 @@ def test_bad_sources_and_tokens_are_named_and_import_nothing(world, tmp_path):
             assert (result.exit_code, cause in result.stderr, result.stdout) == (1, True, ""), result.stderr
             assert result.stderr.endswith("Nothing was imported.\n")
     assert world.mesh.read("/v1/kv/?keys") == []
-    for token in tokens:
-        world.consul.write(f"/v1/acl/token/{token['AccessorID']}", None, "DELETE")
-    for policy in (blind["ID"], tokens[0]["Policies"][0]["ID"]):
-        world.consul.write(f"/v1/acl/policy/{policy}", None, "DELETE")
 
 
 def test_restoring_a_consul_snapshot_names_the_import(world):
@@ -134,6 +146,7 @@ def test_restoring_a_consul_snapshot_names_the_import(world):
     assert "import it with `mesh migrate consul -snapshot FILE`" in result.stderr
 
 
+@pytest.mark.smoke
 def test_a_snapshot_is_imported_with_its_ids_and_secrets(world):
     mesh, ids = world.mesh, world.ids
     result = world.run("-snapshot", world.snapshot)
@@ -172,12 +185,14 @@ def test_a_snapshot_is_imported_with_its_ids_and_secrets(world):
     assert mesh.read("/v1/health/connect/db")[0]["Service"]["Port"] == 21000
 
 
+@pytest.mark.usefixtures("imported")
 def test_the_api_yields_the_same_objects_as_the_snapshot(world):
     report = world.report(*world.api())
     expected = {kind: {"unchanged" if k == "created" else k: n for k, n in one.items()} for kind, one in COUNTS.items()}
     assert (report["Counts"], report["Comparison"]) == (expected, {"Equal": 26, "Different": 1})
 
 
+@pytest.mark.usefixtures("imported")
 def test_a_client_agent_compares_secrets_as_a_server_does(world, tmp_path):
     client = TokenAgent("client", tmp_path, f"-retry-join={world.mesh.gossip_address}", "-retry-interval=1s")
     with running(client):
@@ -186,6 +201,7 @@ def test_a_client_agent_compares_secrets_as_a_server_does(world, tmp_path):
         )
 
 
+@pytest.mark.usefixtures("imported")
 def test_nothing_is_overwritten_without_the_flag(world):
     consul, mesh, ids = world.consul, world.mesh, world.ids
     consul.write("/v1/kv/app/config", "green")
@@ -210,6 +226,7 @@ def test_nothing_is_overwritten_without_the_flag(world):
     assert world.run(*world.api(), "-skip=acl").exit_code == 0
 
 
+@pytest.mark.usefixtures("imported")
 def test_a_token_is_never_imported_without_one_of_its_policies(world):
     records = (
         token_record(1, policies=(11, 12)),
@@ -250,6 +267,7 @@ def test_an_auth_method_that_consul_left_out_of_its_snapshot_is_named(world):
     assert warning.startswith("the snapshot lacks the auth method second")
 
 
+@pytest.mark.usefixtures("imported")
 def test_no_login_gets_only_some_of_its_roles_and_policies(world):
     def rule(number, bind_type, name, **more):
         fields = {"ID": uuid_of(number), "AuthMethod": "pods", "BindType": bind_type, "BindName": name}
@@ -290,7 +308,6 @@ def test_a_key_whose_name_is_not_utf8_is_not_imported_under_another_name(world):
     for name in ("caf%E9", "real%EF%BF%BD"):
         world.consul.write(f"/v1/kv/names/{name}", "")
     output = world.run(*world.api(), "-skip=acl", "-skip=entries").stdout
-    world.consul.write("/v1/kv/names/?recurse", None, "DELETE")
     assert "Rejected key names/caf\ufffd: its name is not UTF-8" in output
     assert world.mesh.read("/v1/kv/names/?keys") == ["names/real\ufffd"]
 
@@ -308,6 +325,7 @@ def test_a_stopped_import_says_so_and_resumes(world, monkeypatch):
     assert world.report(*source)["Counts"] == {"key": {"unchanged": 128, "created": 72}}
 
 
+@pytest.mark.usefixtures("imported")
 def test_the_acl_endpoint_validates_each_object(world):
     def outcomes(**batch):
         return [(one["Outcome"], one["Reason"]) for one in world.mesh.write("/v1/import/acl?overwrite", batch)]
@@ -335,6 +353,7 @@ def test_the_acl_endpoint_validates_each_object(world):
     assert world.mesh.request("PUT", "/v1/import/query", b'{"ID": "db", "Service": {"Service": "db"}}')[0] == 500
 
 
+@pytest.mark.usefixtures("imported")
 def test_every_imported_object_can_be_deleted_again(world):
     def client(name, agent):
         http = httpx.Client(base_url=agent.url, headers={"X-Consul-Token": agent.token}, timeout=60, trust_env=False)
@@ -347,6 +366,8 @@ def test_every_imported_object_can_be_deleted_again(world):
             kept = {result.name for result in delete_items(mesh, kind, names) if result.outcome != "deleted"}
             assert kept == ({ANONYMOUS_ACCESSOR} if kind == "token" else set())
             assert names & {item.name for item in read_items(mesh, kind)} == kept
+        session = world.mesh.write("/v1/session/create", {"NodeChecks": []})["ID"]
+        assert world.mesh.write(f"/v1/kv/batch/locked?acquire={session}", "mine")
         assert [result.outcome for result in delete_items(mesh, "key", ["batch/locked"])] == ["rejected"]
 
 

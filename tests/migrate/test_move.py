@@ -1,5 +1,10 @@
-"""A real Consul cluster with ACLs and a service mesh moves to Mesh. The tests follow the guide, in its order."""
+"""A real Consul cluster with ACLs and a service mesh moves to Mesh.
 
+The tests are in the order of the guide, in which they share one pair of clusters. A test that needs an earlier stage
+of the move gets new clusters.
+"""
+
+import base64
 import json
 import re
 import subprocess
@@ -66,7 +71,18 @@ class Move:
         assert self.is_valid_in_mesh(self.early_token)
         for path in ("kv/early", f"acl/token/{self.early_token['AccessorID']}"):
             self.consul.write(f"/v1/{path}", None, "DELETE")
-        self.mirror = self.start_mirror("first", f"-metrics-addr={self.mesh.address}:{METRICS_PORT}")
+        self.start_main_mirror()
+        for agent in (self.consul, self.mesh):
+            self.wait(lambda agent=agent: len(agent.read("/v1/health/connect/api?passing")) == 2)
+        self.wait(lambda: all(host.reaches_api() for host in self.hosts))
+
+    @property
+    def is_finished(self) -> bool:
+        return self.mirror.poll() is not None
+
+    @property
+    def is_on_consul(self) -> bool:
+        return not self.is_finished and all(host.side == "consul" for host in self.hosts)
 
     def new_token(self, name: str, rules: str):
         self.consul.write("/v1/acl/policy", {"Name": name, "Rules": rules})
@@ -89,6 +105,16 @@ class Move:
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
         return process
+
+    def start_main_mirror(self) -> None:
+        """Start the mirror that serves metrics, and wait until it reports as the holder of the lock."""
+        self.mirror = self.start_mirror("main", f"-metrics-addr={self.mesh.address}:{METRICS_PORT}")
+        self.wait(self.streams)
+
+    def streams(self) -> dict[str, dict]:
+        """Return the report of the mirror that holds the lock, by the name of each stream."""
+        (lock,) = self.mesh.read("/v1/kv/mesh-migrate/lock") or [{}]
+        return json.loads(base64.b64decode(lock["Value"]))["Streams"] if lock.get("Session") else {}
 
     def stop_mirror(self) -> None:
         self.mirror.terminate()
@@ -139,9 +165,47 @@ def nodes_of(agent) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def move(tmp_path_factory):
+def move_where(tmp_path_factory):
+    """A function that returns the previous test's move if that meets a condition, and otherwise starts a new one."""
+    current = None
+
+    def get(condition) -> Move:
+        nonlocal current
+        if current is None or not condition(current):
+            current = None
+            stack.close()
+            current = Move(tmp_path_factory.mktemp("move"), stack)
+        return current
+
     with ExitStack() as stack:
-        yield Move(tmp_path_factory.mktemp("move"), stack)
+        yield get
+
+
+@pytest.fixture
+def move(move_where):
+    """A move whose mirror runs, and whose hosts are all on Consul."""
+    return move_where(lambda move: move.is_on_consul)
+
+
+@pytest.fixture
+def moved(move_where):
+    """A move whose mirror runs, and whose hosts are all on Mesh."""
+    move = move_where(lambda move: not move.is_finished)
+    with Load((move.consul, move.mesh), move.tokens["web"]) as load:
+        for host in move.hosts:
+            if host.side == "consul":
+                move.move(host, load)
+    return move
+
+
+@pytest.fixture
+def finished(move_where):
+    """A move after `mesh migrate finish`."""
+    move = move_where(lambda _: True)
+    if not move.is_finished:
+        move.stop_mirror()
+        move.run("finish", "-force")
+    return move
 
 
 def test_mesh_starts_with_the_trust_domain_and_root_of_consul(move):
@@ -156,7 +220,6 @@ def test_objects_deleted_between_the_snapshot_and_the_first_mirror_are_deleted_i
 
 
 def test_status_shows_what_runs_on_consul(move):
-    move.wait(lambda: len(move.mesh.read("/v1/health/connect/api?passing")) == 2)
     output = move.run("status", "-wait=3m")
     assert re.search(r"^api +2 of 2 +-$", output, re.MULTILINE)
     assert "Still on Consul: 2 hosts. On Mesh: 0.\n  host1: api, web\n  host2: api, web\n" in output
@@ -210,8 +273,7 @@ def test_nothing_is_deleted_when_consul_silently_filters_every_read(move):
     move.hosts[0].set_maintenance(True)
 
     def failing():
-        streams = move.mesh.read("/v1/kv/mesh-migrate/lock?raw")["Streams"]
-        return {name for name, stream in streams.items() if stream["Errors"]}
+        return {name for name, stream in move.streams().items() if stream["Errors"]}
 
     move.wait(lambda: {"kv", "catalog-to-mesh", "acl"} <= failing())
     move.wait(lambda: "catalog-to-mesh: " in move.run("status", status=2))  # a late report hides the errors
@@ -219,7 +281,7 @@ def test_nothing_is_deleted_when_consul_silently_filters_every_read(move):
     assert len(move.mesh.read("/v1/catalog/connect/api")) == 2
     move.hosts[0].set_maintenance(False)
     move.consul.write(path, {"Policies": MANAGEMENT})
-    move.wait(lambda: move.has_key("wake"))
+    move.wait(lambda: move.has_key("wake") and not failing())
 
 
 def test_a_standby_takes_over_and_deletes_what_consul_deleted_meanwhile(move):
@@ -232,6 +294,8 @@ def test_a_standby_takes_over_and_deletes_what_consul_deleted_meanwhile(move):
     move.mirror = standby
     move.consul.write(f"/v1/acl/token/{token['AccessorID']}", None, "DELETE")
     move.wait(lambda: not move.is_valid_in_mesh(token))
+    move.stop_mirror()
+    move.start_main_mirror()
 
 
 def test_hosts_move_and_move_back_without_a_failed_call(move):
@@ -252,13 +316,13 @@ def test_hosts_move_and_move_back_without_a_failed_call(move):
     print(f"{sum(map(len, load.responses))} calls")
 
 
-def test_each_mirror_asks_once_for_a_kind_that_consul_lacks(move):
+def test_each_mirror_asks_once_for_a_kind_that_consul_lacks(moved):
     def rejections() -> int:
-        return move.consul.log.read_text().count("invalid config entry kind")
+        return moved.consul.log.read_text().count("invalid config entry kind")
 
     def mirror(name: str) -> None:
-        move.consul.write("/v1/config", {"Kind": "service-defaults", "Name": name})
-        move.wait(lambda: move.mesh.read(f"/v1/config/service-defaults/{name}"))
+        moved.consul.write("/v1/config", {"Kind": "service-defaults", "Name": name})
+        moved.wait(lambda: moved.mesh.read(f"/v1/config/service-defaults/{name}"))
 
     mirror("first")
     before = rejections()
@@ -266,68 +330,70 @@ def test_each_mirror_asks_once_for_a_kind_that_consul_lacks(move):
     assert rejections() == before > 0
 
 
-def test_no_copy_is_copied_back(move):
-    move.wait(lambda: nodes_of(move.consul) == ["consul-server", "host1-in-mesh", "host2-in-mesh"])
-    move.wait(lambda: nodes_of(move.mesh) == ["host1", "host2", "mesh-server"])
-    status = json.loads(move.run("status", "-wait=3m", "-format=json"))
+def test_no_copy_is_copied_back(moved):
+    for key in ("app/leader", "app/own"):
+        moved.mesh.write(f"/v1/kv/{key}", "mesh")
+    moved.wait(lambda: nodes_of(moved.consul) == ["consul-server", "host1-in-mesh", "host2-in-mesh"])
+    moved.wait(lambda: nodes_of(moved.mesh) == ["host1", "host2", "mesh-server"])
+    status = json.loads(moved.run("status", "-wait=3m", "-format=json"))
     assert (status["ConsulHosts"], len(status["MeshHosts"])) == ([], 2)
     assert status["OnlyInMesh"]["key"] == ["app/leader", "app/own", "ready/mesh-server"]
 
 
-def test_an_intention_in_consul_still_decides_calls_in_mesh(move):
-    host = move.hosts[0]
+def test_an_intention_in_consul_still_decides_calls_in_mesh(moved):
+    host = moved.hosts[0]
     for action in ("deny", "allow"):
         intention = {"SourceName": "web", "DestinationName": "api", "Action": action}
-        move.consul.write(f"/v1/connect/intentions/{move.intention}", intention)
-        move.wait(lambda action=action: all(host.reaches_api() == (action == "allow") for _ in range(20)))
+        moved.consul.write(f"/v1/connect/intentions/{moved.intention}", intention)
+        moved.wait(lambda action=action: all(host.reaches_api() == (action == "allow") for _ in range(20)))
 
 
-def test_nothing_is_deleted_after_a_restore_of_consul_until_that_is_accepted(move):
-    snapshot = move.consul.save_snapshot(move.folder / "earlier.snap").read_bytes()
-    move.consul.write("/v1/kv/lost", "x")
-    move.wait(lambda: move.has_key("lost"))
-    assert not move.has_key("mesh-migrate/paused")
-    assert move.consul.request("PUT", "/v1/snapshot", snapshot)[0] == 200
-    move.wait(lambda: "new or restored cluster" in str(move.mesh.read("/v1/kv/mesh-migrate/lock?raw")))
-    move.consul.write("/v1/kv/wake", "y")
+def test_nothing_is_deleted_after_a_restore_of_consul_until_that_is_accepted(moved):
+    snapshot = moved.consul.save_snapshot(moved.folder / "earlier.snap").read_bytes()
+    moved.consul.write("/v1/kv/lost", "x")
+    moved.wait(lambda: moved.has_key("lost"))
+    assert not moved.has_key("mesh-migrate/paused")
+    assert moved.consul.request("PUT", "/v1/snapshot", snapshot)[0] == 200
+    moved.wait(lambda: "new or restored cluster" in str(moved.mesh.read("/v1/kv/mesh-migrate/lock?raw")))
+    moved.consul.write("/v1/kv/wake", "y")
 
     def stored_index() -> int:
-        return max(move.mesh.read("/v1/kv/mesh-migrate/indexes/kv?raw").values())
+        return max(moved.mesh.read("/v1/kv/mesh-migrate/indexes/kv?raw").values())
 
-    move.wait(lambda: stored_index() >= move.consul.read("/v1/kv/wake")[0]["ModifyIndex"])
-    assert move.has_key("lost")
+    moved.wait(lambda: stored_index() >= moved.consul.read("/v1/kv/wake")[0]["ModifyIndex"])
+    assert moved.has_key("lost")
 
     def is_accepted() -> bool:
-        move.mesh.write("/v1/kv/mesh-migrate/paused", None, "DELETE")
-        return not move.has_key("lost")
+        moved.mesh.write("/v1/kv/mesh-migrate/paused", None, "DELETE")
+        return not moved.has_key("lost")
 
-    move.wait(is_accepted)
+    moved.wait(is_accepted)
 
 
-def test_finish_rotates_the_root_and_old_tokens_work_without_consul(move):
-    shared = move.mesh.read("/v1/connect/ca/roots")["ActiveRootID"]
-    move.stop_mirror()
-    assert "no mirror is running" in move.run("status", status=2)
-    assert "Removed 2 mirrored nodes.\nOnly in Mesh:" in move.run("rollback", "-force")
-    assert nodes_of(move.consul) == ["consul-server"]
-    with Load((move.mesh,), move.tokens["web"]) as load:
-        assert "Mesh has the new root" in move.run("finish")
-        assert "was not rotated" in move.run("finish")
-        move.consul.kill()
-        load.wait_for_all_paths(move.hosts)
+def test_finish_rotates_the_root_and_old_tokens_work_without_consul(moved):
+    shared = moved.mesh.read("/v1/connect/ca/roots")["ActiveRootID"]
+    moved.stop_mirror()
+    assert "no mirror is running" in moved.run("status", status=2)
+    assert "Removed 2 mirrored nodes.\nOnly in Mesh:" in moved.run("rollback", "-force")
+    assert nodes_of(moved.consul) == ["consul-server"]
+    with Load((moved.mesh,), moved.tokens["web"]) as load:
+        assert "Mesh has the new root" in moved.run("finish")
+        assert "was not rotated" in moved.run("finish")
+        moved.consul.kill()
+        load.wait_for_all_paths(moved.hosts)
     assert load.failures == []
-    assert move.mesh.read("/v1/connect/ca/roots")["ActiveRootID"] != shared
-    assert move.mesh.request("GET", "/v1/kv/mesh-migrate/?keys")[0] == 404
-    agent, token = move.hosts[0].mesh, move.tokens["web"]
+    assert moved.mesh.read("/v1/connect/ca/roots")["ActiveRootID"] != shared
+    assert moved.mesh.request("GET", "/v1/kv/mesh-migrate/?keys")[0] == 404
+    agent, token = moved.hosts[0].mesh, moved.tokens["web"]
     assert agent.request("GET", "/v1/kv/web/color?raw", token=token) == (200, b'"blue"')
     assert agent.request("PUT", "/v1/kv/web/color", b"green", token=token)[0] == 200
     assert agent.request("PUT", "/v1/kv/other", b"x", token=token)[0] == 403
     assert fetch(agent.address, UPSTREAM_PORT).endswith(":mesh")
-    assert "Traceback" not in move.logs()
+    assert "Traceback" not in moved.logs()
 
 
-def test_finish_without_consul_does_not_vouch_for_a_supplied_key(move):
-    given = json.loads(move.ca_file.read_text())["connect"]["ca_config"]
+def test_finish_without_consul_does_not_vouch_for_a_supplied_key(finished):
+    given = json.loads(finished.ca_file.read_text())["connect"]["ca_config"]
     config = {"PrivateKey": given["private_key"], "RootCert": given["root_cert"]}
-    move.mesh.write("/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
-    assert "its key was supplied to Mesh" in move.run("finish", "-force", status=1, with_consul=False)
+    finished.mesh.write("/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
+    assert "its key was supplied to Mesh" in finished.run("finish", "-force", status=1, with_consul=False)
