@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from tests.support.agents.processes import AgentProcess, cluster_of, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, cluster_of, wait_until
 
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "default": ROOT}}
@@ -32,19 +32,23 @@ def mesh(agent, *arguments, status=0):
     return result.output
 
 
-def read(agent, name, query=""):
-    return json.loads(agent.get(f"/v1/peering/{name}{query}") or "{}")
+def read(agent, name):
+    return json.loads(agent.get(f"/v1/peering/{name}") or "{}")
+
+
+def get(agent, path, **params):
+    return httpx.get(agent.url + path, params=params, timeout=READY_S, trust_env=False)
 
 
 def discover_from_client(east, west):
     """Read a service of west on east's client agent, whose servers enforce ACLs."""
 
     def send(agent, method, path, body):
-        response = httpx.request(method, agent.url + path, json=body, timeout=20)
+        response = httpx.request(method, agent.url + path, json=body, timeout=READY_S, trust_env=False)
         assert response.status_code == 200, response.text
 
     def health(**params):
-        return httpx.get(f"{east.url}/v1/health/service/db", params={"peer": "west", **params}, timeout=20)
+        return get(east, "/v1/health/service/db", peer="west", **params)
 
     send(west, "PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.9.0.1", "Service": {"Service": "db"}})
     mesh(west, "services", "export", "-name=db", "-consumer-peers=east")
@@ -62,7 +66,7 @@ def discover_from_client(east, west):
     assert json.loads(east.get("/v1/query/db/execute?token=anonymous"))["PeerName"] == "west"
 
     with ThreadPoolExecutor() as pool:
-        changed = pool.submit(health, index=health().headers["x-consul-index"], wait="15s")
+        changed = pool.submit(health, index=health().headers["x-consul-index"], wait="2m")
         send(west, "PUT", "/v1/catalog/deregister", {"Node": "n1"})
         assert changed.result().json() == []
 
@@ -81,9 +85,9 @@ def test_two_clusters_peer_through_the_command_line(agents):
     establish = ("peering", "establish", "-name=east")
     assert "truncated" in mesh(west, *establish, f"-peering-token={token[:-9]}", status=1)
     with ThreadPoolExecutor() as pool:
-        changed = pool.submit(read, east, "west", f"?index={pending['ModifyIndex']}&wait=15s")
+        changed = pool.submit(get, east, "/v1/peering/west", index=pending["ModifyIndex"], wait="2m")
         assert "Successfully established" in mesh(west, *establish, f"-peering-token={token}")
-        assert changed.result()["Remote"]["Datacenter"] == "west"
+        assert changed.result().json()["Remote"]["Datacenter"] == "west"
     assert "already used" in mesh(west, *establish, f"-peering-token={token}", status=1)
 
     mesh(east, "services", "export", "-name=api", "-consumer-peers=west")

@@ -1,16 +1,14 @@
 """Real servers that enforce ACLs: the primary dc1, the new secondary dc2, and dc3, which gets a primary later."""
 
 import json
-import os
 import socket
-import subprocess
-import sys
 import threading
-import time
 from contextlib import suppress
 
 import pytest
+from click.testing import CliRunner
 
+from agent.cli.main import cli
 from tests.support.agents.processes import AgentProcess, wait_until
 
 ADMIN = "b1a7f2c0-5d5e-4f0c-9a51-3d1f8f0f7a01"
@@ -57,10 +55,8 @@ def read(agent, path):
 
 
 def mesh(agent, *arguments):
-    environment = {**os.environ, "MESH_HTTP_ADDR": agent.url, "CONSUL_HTTP_TOKEN": ADMIN}
-    command = [sys.executable, "-m", "agent", *arguments]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=90, env=environment)
-    return ended.stdout + ended.stderr
+    environment = {"MESH_HTTP_ADDR": agent.url, "CONSUL_HTTP_TOKEN": ADMIN}
+    return CliRunner().invoke(cli, arguments, env=environment, catch_exceptions=False).output
 
 
 def intend(agent, source, destination, action):
@@ -116,10 +112,8 @@ def test_a_deny_in_the_primary_closes_a_call_in_the_secondary_unless_it_is_overr
             body = {"name": name, "port": application.getsockname()[1], "connect": {"sidecar_service": sidecar}}
             call(secondary, "PUT", "/v1/agent/service/register", body)
         wait_until(is_open, why=secondary.log.read_text)
-        started = time.monotonic()
         intend(primary, "web", "db", "deny")
         wait_until(lambda: not is_open() and action_of(secondary, "web", "db") == "deny")
-        print(f"the deny was in effect after {time.monotonic() - started:.3f} s")
         assert "write with -datacenter=dc1" in mesh(secondary, "intention", "create", "-allow", "web", "db")
         wait_until(is_open)
         assert action_of(primary, "web", "db") == "deny"
@@ -200,3 +194,5 @@ def test_the_overview_of_a_remote_datacenter_has_its_own_acl_mode(servers):
     call(secondary, "PUT", "/v1/acl/mode", {"Mode": "warn"})
     wait_until(lambda: read(primary, "/v1/mesh/overview?dc=dc2").get("ACLs") == "warn")
     assert read(primary, "/v1/mesh/overview")["ACLs"] == "deny"
+    call(secondary, "PUT", "/v1/acl/mode", {"Mode": "deny"})
+    wait_until(lambda: ask(secondary, "GET", STATUS, token="")[0] == 403)

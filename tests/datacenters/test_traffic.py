@@ -4,6 +4,7 @@
 remote gateways (mode `remote`), but not the host `inner` (mode `local`).
 """
 
+import functools
 import socket
 import time
 from dataclasses import dataclass
@@ -74,19 +75,25 @@ def world(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def to_west(world):
-    return reaching(world.callers("api", Datacenter="west"), "west-1")
+def api_callers(world):
+    """A function that returns the callers of `api` with the given upstream fields, and registers them only once."""
+    return functools.cache(functools.partial(world.callers, "api"))
 
 
-@pytest.fixture(scope="module")
-def to_north(world):
-    return reaching(world.callers("api", DestinationPeer="north"), "north-1")
+@pytest.fixture
+def to_west(api_callers):
+    return reaching(api_callers(Datacenter="west"), "west-1")
 
 
-@pytest.fixture(scope="module")
-def to_api(world, to_west, to_north):
+@pytest.fixture
+def to_north(api_callers):
+    return reaching(api_callers(DestinationPeer="north"), "north-1")
+
+
+@pytest.fixture
+def to_api(api_callers, to_west, to_north):
     """Callers of the local `api`, whose remote instances are known to be reachable."""
-    return reaching(world.callers("api"), "east-1", "east-2")
+    return reaching(api_callers(), "east-1", "east-2")
 
 
 def reaching(callers, *results):
@@ -95,6 +102,7 @@ def reaching(callers, *results):
     return callers
 
 
+@pytest.mark.smoke
 def test_both_modes_reach_a_datacenter_and_a_peer_although_only_gateways_are_open(world, to_west, to_north):
     assert [one.call() for one in (*to_west, *to_north)] == ["west-1", "west-1", "north-1", "north-1"]
     inner, outer = world.east.hosts
@@ -158,7 +166,6 @@ def test_a_deny_in_the_primary_stops_calls_into_the_secondary(world, to_west):
 
 
 def test_requests_move_on_in_order_when_instances_and_gateways_die_and_come_back(world, to_api):
-    reaching(to_api, "east-1", "east-2")
     (edge,) = world.west.edges
     with traffic(*to_api) as load:
         for instance in world.local:
@@ -189,6 +196,8 @@ def test_each_datacenter_has_its_own_failover_order(world, to_api):
     world.in_west.start()
     stored = world.east.server.read("/v1/config/service-resolver/api")
     assert stored["Failover"]["*"]["Targets"][-1]["Peer"] == "north"
+    assert west.server.request("DELETE", "/v1/config/service-resolver/api")[0] == 200
+    caller.wait("west-1")
 
 
 def test_a_ca_rotation_and_new_addresses_of_all_gateways_fail_no_call(world, to_west, to_north):
@@ -196,7 +205,7 @@ def test_a_ca_rotation_and_new_addresses_of_all_gateways_fail_no_call(world, to_
     # West's stream to north may still be reconnecting. It must learn the new addresses before the former ones close.
     from_west = Caller(world.west.server, "api", mode="local", DestinationPeer="north")
     from_west.wait("north-1")
-    with traffic(*reaching(to_west, "west-1"), *reaching(to_north, "north-1"), requests_per_s=20) as load:
+    with traffic(*to_west, *to_north, requests_per_s=20) as load:
         world.east.rotate_ca()
         replace_gateways((*to_west, *to_north, from_west), sites)
         # A new service has a certificate of the new root, and no connection through a former gateway.
@@ -223,14 +232,15 @@ def test_a_cut_wan_leaves_local_traffic_and_writes_alone_and_everything_converge
     west.add_instance("basket", "basket-1")
     at_home = reaching([Caller(west.server, "basket", mode="local")], "basket-1")
     from_east = reaching(world.callers("basket", Datacenter="west"), "basket-1")
-    from_west = reaching([Caller(west.server, "api", mode="local", DestinationPeer="north")], "north-1")
-    reaching(to_api, "east-1", "east-2")
+    north.allow("mail", *PEERS_WEB)
+    north.add_instance("mail", "mail-1")
+    from_west = reaching([Caller(west.server, "mail", mode="local", DestinationPeer="north")], "mail-1")
 
     with traffic(*at_home, *to_api, requests_per_s=20) as load, west.lan.cut():
         for entry in entries:
             east.server.apply(entry)
         west.add_instance("store", "store-2", version="v2")
-        north.add_instance("api", "north-2")
+        north.add_instance("mail", "mail-2")
         assert all(agent.writes() for site in (east, west) for agent in site.agents)
         load.proceed()
         assert at_home[0].call("/new") == "basket-1"
@@ -238,4 +248,4 @@ def test_a_cut_wan_leaves_local_traffic_and_writes_alone_and_everything_converge
 
     for caller in (*at_home, *from_east):
         caller.wait("store-2", path="/new")
-    reaching(from_west, "north-1", "north-2")
+    reaching(from_west, "mail-1", "mail-2")

@@ -1,9 +1,10 @@
 """Outages between sites with three servers and two gateway hosts each, at the default timeouts.
 
-Each trial runs for a federation, and for peers whose stream passes the gateways. Both sites call each other, in the
+Each test runs for a federation, and for peers whose stream passes the gateways. Both sites call each other, in the
 modes `local` and `remote`. `DATACENTERS_CUT_S` is the duration of the cut link.
 """
 
+import functools
 import os
 import time
 from dataclasses import dataclass
@@ -54,6 +55,12 @@ class Pair:
             caller.wait(f"{service}-1")
         return callers
 
+    def wait_redundant(self) -> None:
+        """Wait until each site can lose a server. One that an earlier test has restarted may not be a voter yet."""
+        for site in self.sites:
+            health = functools.partial(site.server.read, "/v1/operator/autopilot/health")
+            site.server.wait(lambda health=health: health().get("FailureTolerance") == 1, health)
+
     def wait_connected(self) -> None:
         for site in self.sites:
             site.wait_link(self.other(site), is_up=True)
@@ -81,6 +88,12 @@ def pair(request, tmp_path_factory):
         yield Pair(east, west, is_peering)
         east.assert_no_tracebacks()
         west.assert_no_tracebacks()
+
+
+@pytest.fixture(autouse=True)
+def _healthy_sites(pair):
+    pair.wait_redundant()
+    pair.wait_connected()
 
 
 def test_a_ca_rotation_new_gateway_addresses_and_the_death_of_both_leaders_fail_no_call(pair):
@@ -193,6 +206,8 @@ def test_requests_fail_over_when_an_instance_dies_with_its_agent_and_sidecar_and
     host = next(one for one in east.servers if one is not east.leader())
     local = east.add_instance("billing", "east-1", host)
     west.add_instance("billing", "west-1")
+    origin = {"DestinationPeer" if pair.is_peering else "Datacenter": "west"}
+    Caller(east.hosts[0], "billing", mode="local", **origin).wait("west-1")  # the gateways know the failover target
     caller = Caller(east.hosts[0], "billing", mode="local")
     caller.wait("east-1")
     caller.agent.wait_using(caller.proxy_id, east)
