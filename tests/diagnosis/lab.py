@@ -84,11 +84,16 @@ def start(agent: AgentProcess, *flags: str) -> None:
     wait_until(listens)
 
 
+def has_private_network() -> bool:
+    """Return True if only the loopback interface is up, as it is in a network namespace for these tests."""
+    links = json.loads(subprocess.run(["ip", "-json", "link", "show", "up"], capture_output=True, check=True).stdout)
+    return [link["ifname"] for link in links if link] == ["lo"]
+
+
 @contextmanager
 def blocked(address: str, port: int) -> Iterator[None]:
     """Reject TCP packets to the port, as a firewall would."""
-    links = json.loads(subprocess.run(["ip", "-json", "link", "show", "up"], capture_output=True, check=True).stdout)
-    assert [link["ifname"] for link in links if link] == ["lo"], "needs a private network: run `make diagnosis`"
+    assert has_private_network(), "this would change the host's firewall: run `.ci/run diagnosis`"
     table = f"ip blocked_{address.replace('.', '_')}_{port}"
     rule = f"type filter hook output priority 0; ip daddr {address} tcp dport {port} reject with tcp reset;"
     subprocess.run(["nft", "-f", "-"], input=f"table {table} {{\nchain out {{ {rule} }}\n}}\n", text=True, check=True)

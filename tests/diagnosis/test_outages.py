@@ -1,12 +1,14 @@
 """Break a real cluster in each common way. The first finding of `mesh check` names the cause, and its fix works.
 
-`make diagnosis` runs these tests. docs/how-to/troubleshooting.md has the same faults as a table. They follow what users
-of Consul and Istio report, such as hashicorp/consul 4406 (unknown token), 6783 (no leader), 8129 (gossip key) and 10379
-(no healthy upstream), and guides to Istio's 503 responses.
+`.ci/run diagnosis` runs these tests. docs/how-to/troubleshooting.md has the same faults as a table. They follow what
+users of Consul and Istio report, such as hashicorp/consul 4406 (unknown token), 6783 (no leader), 8129 (gossip key) and
+10379 (no healthy upstream), and guides to Istio's 503 responses.
 """
 
 import base64
 import json
+import os
+import shutil
 import signal
 import socket
 import time
@@ -22,6 +24,7 @@ from tests.diagnosis.lab import (
     blocked,
     configure,
     first_finding,
+    has_private_network,
     mesh,
     passes,
     register_web,
@@ -29,10 +32,8 @@ from tests.diagnosis.lab import (
     start,
 )
 from tests.support.agents.processes import RPC_PORT, cluster_of, wait_until
-from tests.support.host.needs import needs
 from tests.support.peers.socket_peers import get
 
-pytestmark = needs("nft", "ip", as_root=True)
 # Tests with the same mark run in one process and share its cluster.
 on_keyed_server = pytest.mark.xdist_group("keyed")
 on_three_servers = pytest.mark.xdist_group("three")
@@ -40,6 +41,13 @@ on_acl_server = pytest.mark.xdist_group("acl")
 
 KEY, OLD_KEY = (base64.b64encode(bytes([byte]) * 32).decode() for byte in (1, 2))
 ROOT_TOKEN = "6f1c2d0e-1111-4222-8333-444455556666"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _private_network():
+    """Skip outside a network namespace, because the tests add firewall rules."""
+    if not (os.geteuid() == 0 and shutil.which("nft") and shutil.which("ip") and has_private_network()):
+        pytest.skip("needs root, nftables and a private network namespace: run `.ci/run diagnosis`")
 
 
 @pytest.fixture
@@ -164,14 +172,13 @@ def test_no_server_has_bootstrap_expect(lab):
 # Joining
 
 
-@on_keyed_server
-def test_a_client_has_failed(lab, keyed):
-    client = lab.agent("lost", f"-encrypt={KEY}")
-    start(client, f"-retry-join={keyed.gossip_address}")
+def test_a_client_has_failed(lab):
+    server, client = lab.server(encrypt=KEY), lab.agent("lost", f"-encrypt={KEY}")  # `keyed` has other failed clients
+    start(client, f"-retry-join={server.gossip_address}")
     passes(client)
     client.kill()
-    run_suggested(keyed, first_finding(keyed, "1 failed: lost", status=0))
-    passes(keyed, without="lost")
+    run_suggested(server, first_finding(server, "1 failed: lost", status=0))
+    passes(server, without="lost")
 
 
 def test_the_host_of_several_services_is_gone(lab):

@@ -1,16 +1,25 @@
-"""The files and commands of the README and the manual have the effect that the pages show. Run by `make examples`."""
+"""The files and commands of the README and the manual have the effect that the pages show."""
 
 import pytest
 
 from tests.manual.pages import File, all_examples
 from tests.manual.setups import SETUPS
+from tests.migrate.consul import needs_consul
 from tests.support.host.namespaces import needs_namespaces
+from tests.support.host.needs import needs, needs_history
 
-pytestmark = [pytest.mark.examples, needs_namespaces]
+pytestmark = [pytest.mark.examples, needs_namespaces, needs("curl", "dig", "jq")]
+
+# What examples need in addition, by the name of their setup or page.
+NEEDS = {"consul": needs_consul, "released": needs_history, "envoy": needs("envoy")}
+EXAMPLES = [
+    pytest.param(one, id=str(one), marks=[NEEDS[name] for name in (one.setup, one.page.stem) if name in NEEDS])
+    for one in all_examples()
+    if one.setup != "nomad"  # `.ci/run envoy` runs the page about Nomad, and then checks more
+]
 
 
-# `make envoy` runs the page about Nomad, and then checks more.
-@pytest.mark.parametrize("example", [one for one in all_examples() if one.setup != "nomad"], ids=str)
+@pytest.mark.parametrize("example", EXAMPLES)
 def test_the_example_runs_as_shown(example, tmp_path_factory):
     with SETUPS[example.setup](tmp_path_factory.mktemp("m")) as shells:  # a short path, for Unix sockets
         for step in example.steps:
