@@ -277,6 +277,7 @@ class Demo:
             "retry_join": [f"127.0.0.1:{self._agents[_SERVERS[0]].serf_port}"],
             "retry_interval": "1s",
             "encrypt": self._gossip_key,
+            "gossip_lan": {"leave_propagate_delay": "0s"},  # agents leave only when the whole demo stops
             "acl": {"tokens": {"agent": self._token}},
             "default_intention_policy": "allow",
             "ports": {
@@ -505,7 +506,7 @@ class Demo:
 
 
 def _service(name: str, service_id: str, port: int, proxy: dict[str, object]) -> dict[str, object]:
-    check = {"http": f"http://127.0.0.1:{port}/health", "interval": "2s", "timeout": "1s", "status": "passing"}
+    check = {"http": f"http://127.0.0.1:{port}/health", "interval": "2s", "status": "passing"}
     sidecar = {"proxy": proxy} if proxy else {}
     return {"id": service_id, "name": name, "port": port, "check": check, "connect": {"sidecar_service": sidecar}}
 
