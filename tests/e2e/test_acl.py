@@ -4,13 +4,14 @@ import json
 import re
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import consul
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 from consul.exceptions import ACLPermissionDenied
 
-from agent.cli.main import cli
+from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.credentials.issuers import pem, token
 
@@ -29,17 +30,12 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AgentProcess]:
         yield running
     finally:
         running.stop()
+    assert "rescue" not in running.log.read_text()
 
 
 @pytest.fixture
 def mesh(agent: AgentProcess) -> Run:
-    def run(*args: str, token: str = ROOT, status: int = 0) -> Result:
-        environment = {"MESH_HTTP_ADDR": f"{agent.address}:{agent.http}", "CONSUL_HTTP_TOKEN": token}
-        result = CliRunner().invoke(cli, args, env=environment)
-        assert result.exit_code == status, result.output
-        return result
-
-    return run
+    return partial(run_mesh, agent, token=ROOT)
 
 
 def cut(result: Result, label: str) -> str:
@@ -138,6 +134,7 @@ def test_who_proves_who_he_is_gets_a_token_until_he_leaves(mesh, tmp_path):
     assert "Check the bearer token" in denied
     assert "Pass an ACL token" not in denied
     assert "mesh acl token delete" in mesh("logout", status=1).output
+    mesh("acl", "auth-method", "delete", "-name=corp")
 
 
 def test_a_py_consul_transaction_is_authorized_by_a_token_in_the_session_headers(agent):
@@ -152,7 +149,8 @@ def test_a_py_consul_transaction_is_authorized_by_a_token_in_the_session_headers
 
 def test_the_recovery_token_is_for_this_agent_alone(mesh):
     mesh("info", token="rescue")
-    mesh("kv", "get", "shop/a", token="rescue", status=1)
+    mesh("kv", "put", "private", "1")
+    mesh("kv", "get", "private", token="rescue", status=1)
 
 
 def test_the_recovery_token_deregisters_a_service_but_registers_none(mesh):
@@ -207,7 +205,9 @@ def test_no_secret_is_in_the_log(agent, mesh):
     made = mesh("acl", "token", "create", "-service-identity=web")
     secret = cut(made, "SecretID")
     mesh("kv", "get", "x", token=secret, status=1)
-    time.sleep(0.1)
+    mesh("info", token="rescue")
+    agent.get("/v1/kv/logged-last")
+    wait_until(lambda: "logged-last" in agent.log.read_text(), why=agent.log.read_text)
     log = agent.log.read_text()
     assert secret not in log
     assert "rescue" not in log

@@ -190,6 +190,13 @@ def memory_before(world):
     return memory_mib(world)
 
 
+def assert_memory_is_bounded(world, memory_before) -> None:
+    """Check the growth since the cluster started, so that the last test to run checks that of all attacks together."""
+    after = memory_mib(world)
+    for name, before in memory_before.items():
+        assert after[name] - before < MEMORY_MIB_MAX, (name, before, after[name])
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_a_listener_survives_whatever_a_stranger_does(world, memory_before, name):
     target = targets(world)[name]
@@ -206,14 +213,16 @@ def test_a_listener_survives_whatever_a_stranger_does(world, memory_before, name
     assert world.ask() == (200, b"c1")
     for sock in left:
         sock.close()
-    wait_until(lambda: assert_works(world, leader) is None)
+    assert_works(world, leader)
     lines = log_lines(world, agent)[logged:]
     print(name, len(lines), *lines[-6:], sep="\n  ")
     assert len(lines) <= LINES_MAX, "\n".join(lines)
-    after = counters(agent)
-    for counter in target.counters:
-        assert after.get(counter, 0) > counted.get(counter, 0), (counter, sorted(after))
+    wait_until(
+        lambda: all(counters(agent).get(counter, 0) > counted.get(counter, 0) for counter in target.counters),
+        why=lambda: f"{target.counters} did not grow: {counters(agent)}",
+    )
     assert world.web.worker_pid() == pid
+    assert_memory_is_bounded(world, memory_before)
 
 
 def test_gossip_datagrams_of_any_content_change_nothing(world, memory_before):
@@ -228,11 +237,15 @@ def test_gossip_datagrams_of_any_content_change_nothing(world, memory_before):
             for size in (0, 1, 10, 60_000):
                 sock.sendto(bytes((kind,)) + rng.randbytes(size), (server.address, SERF_PORT))
     assert_works(world, leader)
-    assert counters(server)["mesh_gossip_refused"] > before.get("mesh_gossip_refused", 0)
+    wait_until(lambda: counters(server).get("mesh_gossip_refused", 0) > before.get("mesh_gossip_refused", 0))
     assert len(log_lines(world, server)) - logged <= LINES_MAX
+    assert_memory_is_bounded(world, memory_before)
 
 
 def test_after_all_that_memory_is_bounded(world, memory_before):
-    after = memory_mib(world)
-    for name, before in memory_before.items():
-        assert after[name] - before < MEMORY_MIB_MAX, (name, before, after[name])
+    leader = world.cluster.leader()
+    for name, target in targets(world).items():
+        for sock in list(attack(target, random.Random(name))):
+            sock.close()
+    assert_works(world, leader)
+    assert_memory_is_bounded(world, memory_before)

@@ -10,47 +10,48 @@ import sys
 import tarfile
 import urllib.request
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import consul
 import pytest
-from click.testing import CliRunner
+from click.testing import Result
 from consul.exceptions import ConsulException
 
-from agent.cli.main import cli
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.e2e.commands import run_mesh
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 
 _ROOT = Path(__file__).parents[2]
 
 _KEY = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
 
-Run = Callable[..., subprocess.CompletedProcess[str]]
+Run = Callable[..., Result | subprocess.CompletedProcess[str]]
 
 
 @pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The HTTP address of a dev agent."""
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AgentProcess]:
+    """A dev agent. Each test removes the services, intentions and config entries that it adds."""
     agent = AgentProcess(
         "dev", tmp_path_factory.mktemp("cli"), "-dev", f"-encrypt={_KEY}", "-hcl=disable_remote_exec = false"
     )
     agent.start()
     try:
-        wait_until(lambda: agent.get("/v1/catalog/nodes") not in (b"", b"[]"), why=agent.log.read_text)
-        yield f"{agent.address}:{agent.http}"
+        wait_until(lambda: b"serfHealth" in agent.get("/v1/health/node/dev"), why=agent.log.read_text)
+        wait_until(lambda: b"certified" in agent.get("/v1/operator/tls"), why=agent.log.read_text)
+        yield agent
     finally:
         agent.stop()
 
 
 @pytest.fixture
-def mesh(address: str) -> Run:
-    """Runs a command against the agent, in this process: most of a short command's time is its start."""
+def address(agent: AgentProcess) -> str:
+    return f"{agent.address}:{agent.http}"
 
-    def run(*args: str, status: int = 0, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        result = CliRunner().invoke(cli, args, input=stdin, env={"MESH_HTTP_ADDR": address})
-        assert result.exit_code == status, result.output
-        return subprocess.CompletedProcess(args, result.exit_code, result.stdout, result.stderr)
 
-    return run
+@pytest.fixture
+def mesh(agent: AgentProcess) -> Run:
+    return partial(run_mesh, agent)
 
 
 @pytest.fixture
@@ -64,7 +65,7 @@ def mesh_process(address: str) -> Run:
             input=stdin,
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=READY_S,
             cwd=_ROOT,
         )
         assert result.returncode == status, result.stdout + result.stderr
@@ -424,9 +425,9 @@ def test_a_snapshot_is_saved_for_its_owner_alone_inspected_and_restored(mesh: Ru
     assert "nothing was changed" in mesh("snapshot", "restore", str(file), status=1).stderr
 
 
-def test_a_watch_runs_its_command_for_each_event_until_that_fails(mesh_process: Run) -> None:
-    fired = mesh_process("event", "-name=deploy", "-node=dev", "first").stdout
-    (event,) = json.loads(mesh_process("watch", "-type=event", "-name=deploy").stdout)
+def test_a_watch_runs_its_command_for_each_event_until_that_fails(mesh: Run, mesh_process: Run) -> None:
+    fired = mesh("event", "-name=deploy", "-node=dev", "first").stdout
+    (event,) = json.loads(mesh("watch", "-type=event", "-name=deploy").stdout)
     assert fired == f"Event ID: {event['ID']}\n"
     # The command fires the second event itself, and ends the watch when it hears of it.
     again = f"{sys.executable} -m agent event -name=deploy second"
@@ -462,41 +463,45 @@ def test_gossip_keys_are_rotated_step_by_step(mesh: Run) -> None:
 _MESH = f"{sys.executable} -m agent"
 
 
-def test_a_lock_lets_one_in_and_leaves_nothing_behind(mesh_process: Run) -> None:
+def test_a_lock_lets_one_in_and_leaves_nothing_behind(mesh: Run, mesh_process: Run) -> None:
     inner = f"{_MESH} lock -timeout=1s cli/one true; echo $? $CONSUL_LOCK_HELD"
     assert mesh_process("lock", "cli/one", inner).stdout == "1 true\n"
-    assert mesh_process("kv", "get", "-keys", "cli/one").stdout == ""
+    assert mesh("kv", "get", "-keys", "cli/one").stdout == ""
 
 
-def test_a_semaphore_lets_as_many_in_as_it_says(mesh_process: Run) -> None:
+def test_a_semaphore_lets_as_many_in_as_it_says(mesh: Run, mesh_process: Run) -> None:
     third = f"{_MESH} lock -n=2 -timeout=1s cli/two true; echo third $?"
     second = f"{_MESH} lock -n=2 cli/two '{third}'; {_MESH} lock cli/two true"
     result = mesh_process("lock", "-n=2", "-child-exit-code", "cli/two", second, status=2)
     assert result.stdout == "third 1\n"
     assert "cli/two/.lock exists but is not a lock" in result.stderr
-    assert mesh_process("kv", "get", "-keys", "cli/two").stdout == ""
+    assert mesh("kv", "get", "-keys", "cli/two").stdout == ""
 
 
 def test_who_loses_the_lock_is_ended(mesh_process: Run) -> None:
-    result = mesh_process("lock", "cli/lost", f"{_MESH} kv delete cli/lost/.lock; sleep 60", status=1)
+    result = mesh_process("lock", "cli/lost", f"{_MESH} kv delete cli/lost/.lock; sleep 600", status=1)
     assert "the lock was lost" in result.stderr
 
 
-def test_a_command_runs_on_the_nodes_that_allow_it(mesh_process: Run) -> None:
-    once = ("exec", "-wait=300ms", "-wait-repl=0s")
-    said = mesh_process(*once, "echo one; echo two >&2; exit 3", status=2).stdout.splitlines()
-    assert said == [
+def test_a_command_runs_on_the_nodes_that_allow_it(mesh: Run, mesh_process: Run) -> None:
+    # The agent must respond within -wait, and each command ends only after that long. So they wait concurrently.
+    run = partial(mesh_process, "exec", "-wait=5s", "-wait-repl=0s")
+    with ThreadPoolExecutor(4) as pool:
+        failing = pool.submit(run, "echo one; echo two >&2; exit 3", status=2)
+        script = pool.submit(run, "-", stdin=f"#!{sys.executable}\nprint(3 + 4)")
+        without_shell = pool.submit(run, "-shell=false", "echo", "$HOME")
+        nobody = pool.submit(run, "-node=nobody", "true")
+    assert failing.result().stdout.splitlines() == [
         "    dev: one",
         "    dev: two",
         "==> dev: finished with exit code 3",
         "1 / 1 node(s) completed / acknowledged",
     ]
-    assert "    dev: 7\n" in mesh_process(*once, "-", stdin=f"#!{sys.executable}\nprint(3 + 4)").stdout
-    assert "    dev: $HOME\n" in mesh_process(*once, "-shell=false", "echo", "$HOME").stdout
-    nobody = mesh_process(*once, "-node=nobody", "true")
-    assert nobody.stdout == "0 / 0 node(s) completed / acknowledged\n"
-    assert "disable_remote_exec = false" in nobody.stderr
-    assert not json.loads(mesh_process("watch", "-type=keyprefix", "-prefix=_rexec").stdout)
+    assert "    dev: 7\n" in script.result().stdout
+    assert "    dev: $HOME\n" in without_shell.result().stdout
+    assert nobody.result().stdout == "0 / 0 node(s) completed / acknowledged\n"
+    assert "disable_remote_exec = false" in nobody.result().stderr
+    assert not json.loads(mesh("watch", "-type=keyprefix", "-prefix=_rexec").stdout)
 
 
 def test_a_watch_of_a_key_tells_that_there_is_none(mesh: Run) -> None:
@@ -543,6 +548,8 @@ def test_a_service_is_exposed_beside_another(mesh: Run) -> None:
     assert mesh("intention", "check", "gate", "web").stdout == "Allowed\n"
     for kind, name in (("ingress-gateway", "gate"), ("service-defaults", "web"), ("service-defaults", "api")):
         mesh("config", "delete", f"-kind={kind}", f"-name={name}")
+    for service in ("web", "api"):
+        mesh("intention", "delete", "gate", service)
 
 
 def test_a_debug_archive_has_what_was_asked_for(mesh: Run, tmp_path: Path) -> None:
@@ -620,7 +627,7 @@ def test_a_command_ends_without_a_word_when_nobody_reads_its_output_any_more(
             mesh("reload")  # it logs that, once somebody listens
         assert process.stdout.readline()
         process.stdout.close()
-        assert process.wait(timeout=30) == 128 + signal.SIGPIPE
+        assert process.wait(timeout=READY_S) == 128 + signal.SIGPIPE
         assert process.stderr.read() == ""
 
 
@@ -630,5 +637,5 @@ def test_ctrl_c_ends_a_watch_without_a_word(address: str) -> None:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
         process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=30)
+        _, errors = process.communicate(timeout=READY_S)
     assert (process.returncode, errors.strip()) == (0, "")

@@ -5,6 +5,7 @@ import json
 import re
 import tarfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import dns.message
@@ -12,11 +13,9 @@ import dns.query
 import dns.rcode
 import pytest
 import trio
-from click.testing import CliRunner
 
 from agent.api.middleware.permissions import PERMISSIONS
 from agent.ca.agent_certificate import load_identity
-from agent.cli.main import cli
 from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, SignLeafCall
 from agent.rpc.port_tls import PortTls, Shown
@@ -27,12 +26,14 @@ from mesh.errors import PermissionDenied
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
 from mesh.names import SpiffeId
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.e2e.commands import run_mesh
+from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
 
 GOSSIP_KEY = "Z29zc2lwLWtleS10aGF0LWlzLWVhc3ktdG8tZmluZCE="
 RECOVERY = "recovery-token-easy-to-find"
 CHECK_SECRET = "Bearer of-a-health-check"
 DNS_PORT = 8600
+SETTINGS = {"autopilot": {"server_stabilization_time": "100ms"}}
 UNLIKE = (
     "/v1/agent/metrics/stream",
     "/v1/agent/monitor",
@@ -44,7 +45,7 @@ PRIVATE_KEY = re.compile(rb"BEGIN [A-Z ]*PRIVATE KEY-----(?:\\n|\n)[\w+/=]+(?:\\
 
 
 class Closed:
-    """Three servers and two clients, and the management token."""
+    """The agents of a secured cluster, and the management token."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -54,27 +55,20 @@ class Closed:
 
     @property
     def servers(self) -> list[AgentProcess]:
-        return self.agents[:3]
+        return [agent for agent in self.agents if "-server" in agent.flags]
 
     @property
     def client(self) -> AgentProcess:
-        return self.agents[3]
+        return next(agent for agent in self.agents if "-server" not in agent.flags)
 
     def start(self, name: str, *flags: str) -> None:
-        agent = AgentProcess(name, self._folder, *flags, f"-dns-port={DNS_PORT}", "-log-level=trace")
+        agent = AgentProcess(name, self._folder, *flags, f"-dns-port={DNS_PORT}", "-log-level=trace", settings=SETTINGS)
         self.agents.append(agent)
         agent.start()
-        wait_until(lambda: agent.get("/v1/status/leader") not in (b"", b'""'), why=agent.log.read_text)
 
-    def mesh(self, *args: str, token: str | None = None, status: int = 0, on: AgentProcess | None = None) -> str:
-        """What the command prints on standard output."""
-        environment = {
-            "MESH_HTTP_ADDR": (on or self.agents[0]).url,
-            "CONSUL_HTTP_TOKEN": self.token if token is None else token,
-        }
-        done = CliRunner().invoke(cli, args, env=environment)
-        assert done.exit_code == status, done.output
-        return done.stdout if status == 0 else done.output
+    def mesh(self, *args: str, on: AgentProcess | None = None) -> str:
+        """Run a command with the management token, and return its standard output."""
+        return run_mesh(on or self.agents[0], *args, token=self.token).stdout
 
     def ask(
         self, agent: AgentProcess, method: str, path: str, body: object = None, token: str | None = None
@@ -97,27 +91,75 @@ class Closed:
         texts += [path.read_bytes() for agent in self.agents for path in agent.data_dir.rglob("*") if path.is_file()]
         return {found[1].decode() for text in texts for found in PRIVATE_KEY.finditer(text)}
 
+    def secrets(self) -> set[str]:
+        """Return the ACL tokens, gossip keys, join tokens and private keys of the cluster."""
+        tokens = {row["SecretID"] for row in json.loads(self.ask(self.client, "GET", "/v1/acl/tokens")[1])}
+        pools = json.loads(self.ask(self.client, "GET", "/v1/operator/keyring")[1])
+        keys = {key for pool in pools for key in pool["Keys"]}
+        joins = {re.search(r"\.([0-9a-f]{32})@", token)[1] for token in self.join_tokens}
+        private = self.private_keys()
+        assert (len(private) > 6, bool(keys), self.token in tokens) == (True, True, True)
+        return tokens - {"anonymous"} | keys | joins | private | {GOSSIP_KEY}
+
+    def self_reports(self) -> dict[str, str]:
+        """Return each agent's log and what its API reports about it, by source."""
+        texts = {agent.name: agent.log.read_text() for agent in self.agents}
+        for agent in self.agents:
+            for path in ("self", "metrics", "metrics?format=prometheus", "host", "members", "version"):
+                texts[f"{agent.name} {path}"] = self.ask(agent, "GET", f"/v1/agent/{path}")[1]
+        return texts
+
     def leader(self) -> AgentProcess:
-        return next(one for one in self.servers if one.rpc_address == self.client.leader())
+        return Cluster(self.servers, [self.client]).leader()
 
 
-@pytest.fixture(scope="module")
-def closed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Closed]:
-    made = Closed(tmp_path_factory.mktemp("closed"))
+def assert_no_secret(texts: dict[str, str], secrets: set[str]) -> None:
+    found = [
+        (where, text[max(0, at - 80) : at + 8])
+        for where, text in texts.items()
+        for one in secrets
+        if (at := text.find(one)) >= 0
+    ]
+    assert not found, found[:5]
+
+
+@contextmanager
+def secured(folder: Path, **roles: str) -> Iterator[Closed]:
+    """Start and secure the server s1, then add an agent of each name and role with a join token."""
+    made = Closed(folder)
     try:
         made.start("s1", "-server", "-bootstrap-expect=1", f"-encrypt={GOSSIP_KEY}")
         made.agents[0].wait_ready()
         wait_until(lambda: "certified" in made.mesh("tls", "status"), why=lambda: made.mesh("tls", "status"))
         made.token = made.mesh("secure").strip()
         made.mesh("acl", "mode", "deny")
-        for name, role in (("s2", "server"), ("s3", "server"), ("c1", "client"), ("c2", "client")):
+        for name, role in roles.items():
             made.join_tokens.append(made.mesh("join-token", "create", f"-role={role}").strip())
             made.start(name, *(["-server"] if role == "server" else []), f"-join-token={made.join_tokens[-1]}")
+        for agent in made.agents:
+            wait_until(agent.leader, why=agent.log.read_text)
+        wait_until(lambda: made.mesh("tls", "status").count(" certified ") == len(made.agents))
+        wait_until(lambda: made.mesh("operator", "raft", "list-peers").count("true") == len(made.servers))
         yield made
     finally:
         for agent in made.agents:
             agent.kill()
             agent.kill_workers()
+
+
+@pytest.fixture(scope="module")
+def closed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Closed]:
+    """Three servers and two clients. At the end, nothing that any test did may have revealed a secret."""
+    with secured(tmp_path_factory.mktemp("closed"), s2="server", s3="server", c1="client", c2="client") as made:
+        yield made
+        assert_no_secret(made.self_reports(), made.secrets())
+
+
+@pytest.fixture
+def disposable(tmp_path: Path) -> Iterator[Closed]:
+    """A server and a client for one test."""
+    with secured(tmp_path, c1="client") as made:
+        yield made
 
 
 def test_one_command_lets_each_machine_in(closed: Closed):
@@ -148,6 +190,7 @@ def test_the_first_token_is_made_once_unless_a_file_on_the_leader_says_so(closed
 
 
 def test_a_new_token_works_at_once_on_every_agent(closed: Closed):
+    assert closed.ask(closed.client, "PUT", "/v1/kv/a", "x")[0] == 200
     policy = json.loads(
         closed.ask(closed.client, "PUT", "/v1/acl/policy", {"Name": "a", "Rules": 'key "a" {policy="read"}'})[1]
     )
@@ -203,7 +246,7 @@ async def test_a_client_gets_no_more_by_asking_servers_itself(closed: Closed):
 
 
 def test_no_secret_is_in_what_agents_say_of_themselves(closed: Closed, tmp_path: Path):
-    """After all that the tests above did, and requests that are wrong in ways in which people are."""
+    """Neither after a registration with secrets, nor after requests with common mistakes."""
     client, given = closed.client, closed.made_token(ServiceIdentities=[{"ServiceName": "web"}])["SecretID"]
     bearer = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhbm4ifQ.c2lnbmF0dXJl"
     check = {"HTTP": f"http://{client.address}:1/", "Interval": "1s", "Header": {"Authorization": [CHECK_SECRET]}}
@@ -233,20 +276,11 @@ def test_no_secret_is_in_what_agents_say_of_themselves(closed: Closed, tmp_path:
     assert all(status >= 400 for status, _ in refused), refused
     stranger = AgentProcess("late", tmp_path, f"-join-token={closed.join_tokens[0]}")
     stranger.start()
-    assert stranger.running.wait(60) == 1  # it was for one machine
+    assert stranger.running.wait(READY_S) == 1  # it was for one machine
 
-    secrets = {row["SecretID"] for row in json.loads(closed.ask(client, "GET", "/v1/acl/tokens")[1])} - {"anonymous"}
-    keys = {key for pool in json.loads(closed.ask(client, "GET", "/v1/operator/keyring")[1]) for key in pool["Keys"]}
-    joins = {re.search(r"\.([0-9a-f]{32})@", token)[1] for token in closed.join_tokens}
-    private = closed.private_keys()
-    assert (len(private) > 6, bool(keys), closed.token in secrets) == (True, True, True)
-    secrets |= keys | joins | private | {GOSSIP_KEY, CHECK_SECRET, bearer}
-
-    said = {agent.name: agent.log.read_text() for agent in (*closed.agents, stranger)}
+    secrets = closed.secrets() | {CHECK_SECRET, bearer}
+    said = closed.self_reports() | {stranger.name: stranger.log.read_text()}
     said |= {f"{status} {text[:40]}": text for status, text in refused}
-    for agent in closed.agents:
-        for path in ("self", "metrics", "metrics?format=prometheus", "host", "members", "version"):
-            said[f"{agent.name} {path}"] = closed.ask(agent, "GET", f"/v1/agent/{path}")[1]
     reader = closed.made_token(Policies=[{"Name": "builtin/global-read-only"}])
     paths = [path for method, path in PERMISSIONS if method == "GET" and ":" not in path and path not in UNLIKE]
     for path in (*paths, "/v1/agent/service/web", "/v1/health/service/web", "/v1/query/q", "/v1/acl/auth-methods"):
@@ -256,24 +290,19 @@ def test_no_secret_is_in_what_agents_say_of_themselves(closed: Closed, tmp_path:
     with tarfile.open(tmp_path / "debug.tar.gz") as archive:
         for member in filter(tarfile.TarInfo.isfile, archive):
             said[member.name] = archive.extractfile(member).read().decode()
-    found = [
-        (where, text[max(0, at - 80) : at + 8])
-        for where, text in said.items()
-        for one in secrets
-        if (at := text.find(one)) >= 0
-    ]
-    assert not found, found[:5]
+    assert_no_secret(said, secrets)
 
 
-def test_without_servers_known_callers_go_on(closed: Closed):
-    client = closed.client
-    known = closed.made_token(ServiceIdentities=[{"ServiceName": "web"}])["SecretID"]
-    assert closed.ask(client, "GET", "/v1/agent/service/web", token=known)[0] == 200
-    closed.mesh("acl", "set-agent-token", "recovery", RECOVERY, on=client)
-    for server in closed.servers:
+def test_without_servers_known_callers_go_on(disposable: Closed):
+    client, ask = disposable.client, disposable.ask
+    known = disposable.made_token(ServiceIdentities=[{"ServiceName": "web"}])["SecretID"]
+    assert ask(client, "PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80})[0] == 200
+    assert ask(client, "GET", "/v1/agent/service/web", token=known)[0] == 200
+    disposable.mesh("acl", "set-agent-token", "recovery", RECOVERY, on=client)
+    for server in disposable.servers:
         server.kill()
-    assert closed.ask(client, "GET", "/v1/agent/service/web", token=known)[0] == 200
-    assert closed.ask(client, "GET", "/v1/agent/service/web", token="nobody-has-this")[0] == 500
-    assert closed.ask(client, "GET", "/v1/agent/service/web", token="")[0] == 403
-    assert closed.ask(client, "GET", "/v1/agent/self", token=RECOVERY)[0] == 200
-    assert closed.ask(client, "GET", "/v1/agent/self", token=known)[0] == 403
+    assert ask(client, "GET", "/v1/agent/service/web", token=known)[0] == 200
+    assert ask(client, "GET", "/v1/agent/service/web", token="nobody-has-this")[0] == 500
+    assert ask(client, "GET", "/v1/agent/service/web", token="")[0] == 403
+    assert ask(client, "GET", "/v1/agent/self", token=RECOVERY)[0] == 200
+    assert ask(client, "GET", "/v1/agent/self", token=known)[0] == 403

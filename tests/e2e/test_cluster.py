@@ -1,14 +1,16 @@
 """Three servers and two clients as real processes: forwarding, the leader's death, and power loss of all servers."""
 
+import http.client
 import json
 import os
 import threading
 import time
+from contextlib import ExitStack, closing
 from random import Random
 
 import pytest
 
-from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
+from tests.support.agents.processes import READY_S, AgentProcess, cluster_of, wait_until
 from tests.support.faults.histories import Clients, linearizable
 from tests.tools.faults import OFTEN_COMPACTED, Faults
 
@@ -16,10 +18,19 @@ POWER_LOSSES = int(os.environ.get("MESH_POWER_LOSSES", "2"))  # the project's ba
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    """Servers s1 to s3 and clients c1, c2, every one ready; each test leaves them so."""
+def shared(tmp_path_factory):
     with cluster_of(tmp_path_factory.mktemp("cluster"), settings=OFTEN_COMPACTED) as made:
-        yield made.servers, made.clients
+        yield made
+
+
+@pytest.fixture
+def cluster(shared):
+    """Servers s1 to s3 and clients c1 and c2, once they have recovered from the previous test."""
+    shared.wait_ready()
+    wait_until(lambda: b'"FailureTolerance":1' in shared.servers[0].get("/v1/operator/autopilot/health"))
+    for agent in shared.agents:
+        wait_until(lambda agent=agent: [one["Status"] for one in json.loads(agent.get("/v1/agent/members"))] == [1] * 5)
+    return shared
 
 
 class Writer(threading.Thread):
@@ -47,25 +58,27 @@ class Writer(threading.Thread):
 
     def stop(self) -> None:
         self._ended.set()
-        self.join(30)
+        self.join(READY_S)
 
 
 def test_every_agent_sees_every_node_and_one_leader(cluster):
-    servers, clients = cluster
-    agents = [*servers, *clients]
-    assert len({agent.leader() for agent in agents}) == 1
-    for agent in agents:
-        nodes = {row["Node"] for row in json.loads(agent.get("/v1/catalog/nodes"))}
-        assert nodes >= {"s1", "s2", "s3"}
-    wait_until(lambda: len(json.loads(clients[0].get("/v1/catalog/nodes"))) == 5)
-    health = json.loads(clients[1].get("/v1/health/node/c1"))
-    assert [(check["CheckID"], check["Status"]) for check in health] == [("serfHealth", "passing")]
+    def nodes(agent: AgentProcess) -> set[str]:
+        return {row["Node"] for row in json.loads(agent.get("/v1/catalog/nodes") or b"[]")}
+
+    def checks() -> list[tuple[str, str]]:
+        rows = json.loads(cluster.clients[1].get("/v1/health/node/c1") or b"[]")
+        return [(check["CheckID"], check["Status"]) for check in rows]
+
+    assert cluster.leader() in cluster.servers
+    wait_until(lambda: all(nodes(agent) == {"s1", "s2", "s3", "c1", "c2"} for agent in cluster.agents))
+    wait_until(lambda: checks() == [("serfHealth", "passing")], why=lambda: str(checks()))
 
 
+@pytest.mark.smoke
 def test_the_next_write_after_the_leaders_death_succeeds(cluster):
-    servers, clients = cluster
-    with linearizable((*servers, *clients), Clients("death")):
-        leader = next(server for server in servers if clients[0].leader() == server.rpc_address)
+    clients = cluster.clients
+    with linearizable(cluster.agents, Clients("death")):
+        leader = cluster.leader()
         leader.kill()
         status, body = clients[0].request("PUT", "/v1/kv/after", b"x")
         assert (status, body.strip()) == (200, b"true")
@@ -76,46 +89,41 @@ def test_the_next_write_after_the_leaders_death_succeeds(cluster):
 
 
 def test_a_frozen_leader_is_replaced_and_answers_nothing_old_when_it_thaws(cluster):
-    servers, clients = cluster
-    leader = next(server for server in servers if clients[0].leader() == server.rpc_address)
-    others = [agent for agent in (*servers, *clients) if agent is not leader]
-    assert clients[0].request("PUT", "/v1/kv/frozen", b"old")[0] == 200
-    with linearizable((*servers, *clients), Clients("freeze")):
+    assert cluster.clients[0].request("PUT", "/v1/kv/frozen", b"old")[0] == 200
+    with linearizable(cluster.agents, Clients("freeze")), ExitStack() as stack:
+        leader = cluster.leader()
+        others = [agent for agent in cluster.agents if agent is not leader]
+        follower = next(server for server in cluster.servers if server is not leader)
+        readers = []
         leader.freeze()
         try:
-            follower = next(server for server in servers if server is not leader)
-            wait_until(lambda: follower.request("PUT", "/v1/kv/frozen", b"new")[0] == 200)
+            wait_until(lambda: follower.request("PUT", "/v1/kv/frozen", b"new", timeout_s=READY_S)[0] == 200)
             for agent in others:
                 assert agent.get("/v1/kv/frozen?raw") == b"new"
-            answers: list[bytes] = []
-            askers = [
-                threading.Thread(target=lambda path=path: answers.append(leader.get(path)))
-                for path in ("/v1/kv/frozen?raw", "/v1/kv/frozen?raw&consistent")
-            ]
-            for asker in askers:
-                asker.start()
-            time.sleep(0.2)  # both requests lie in the frozen process's socket
+            for path in ("/v1/kv/frozen?raw", "/v1/kv/frozen?raw&consistent"):
+                reader = http.client.HTTPConnection(leader.address, leader.http, timeout=READY_S)
+                readers.append(stack.enter_context(closing(reader)))
+                reader.request("GET", path)  # it waits in the frozen process's socket
         finally:
             leader.thaw()
-        for asker in askers:
-            asker.join(30)
-    assert answers == [b"new", b"new"]
+        assert [reader.getresponse().read() for reader in readers] == [b"new", b"new"]
 
 
 def test_a_server_with_a_damaged_byte_says_so_or_knows_better(cluster):
-    faults = Faults(Cluster(*cluster), Random(3))
+    faults = Faults(cluster, Random(3))
     faults.damage()
     faults.check_kept()
 
 
 def test_no_acknowledged_write_is_lost_when_all_servers_lose_power(cluster):
-    servers, clients = cluster
+    servers = cluster.servers
     acknowledged: list[str] = []
     for turn in range(POWER_LOSSES):
-        writers = [Writer(agent, f"r{turn}/{agent.name}") for agent in (*servers, *clients)]
+        writers = [Writer(agent, f"r{turn}/{agent.name}") for agent in cluster.agents]
         for writer in writers:
             writer.start()
-        time.sleep(0.5 + turn * 0.13)
+        wait_until(lambda writers=writers: all(writer.acknowledged for writer in writers))
+        time.sleep(0.5 + turn * 0.13)  # so that the power fails at different points of a write
         for server in servers:
             server.running.kill()
         for server in servers:

@@ -14,6 +14,8 @@ FROM_WEB = {"from": [{"source": {"principals": ["cluster.local/ns/default/sa/web
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory) -> Iterator[Cluster]:
     with cluster_of(tmp_path_factory.mktemp("authorize"), "-proxy-workers=1", servers=1, clients=1) as made:
+        for agent in made.agents:
+            wait_until(lambda agent=agent: b"RootCert" in agent.get("/v1/connect/ca/roots"))
         yield made
 
 
@@ -98,8 +100,8 @@ def test_conditions_on_requests_fail_closed(cluster):
 
 def test_dry_runs_and_audit_mode_report_a_denial_without_enforcing_it(cluster):
     deny = {"action": "DENY", "rules": [FROM_WEB]}
-    apply(cluster, "trial", deny, annotations={"istio.io/dry-run": "true"})
-    expect(cluster, "web", "trial", allowed=True, reason="dry-run policy trial; not enforced")
+    apply(cluster, "preview", deny, annotations={"istio.io/dry-run": "true"})
+    expect(cluster, "web", "preview", allowed=True, reason="dry-run policy preview; not enforced")
     apply(cluster, "audited", deny)
     defaults = {"Kind": "service-defaults", "Name": "audited", "Meta": {"mesh-intentions": "audit"}}
     cluster.servers[0].put("/v1/config", defaults)

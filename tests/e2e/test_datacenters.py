@@ -2,18 +2,18 @@
 
 import base64
 import json
-import os
-import subprocess
-import sys
 import threading
 
 import dns.message
 import dns.query
 import pytest
 
-from tests.support.agents.processes import AgentProcess, wait_until
+from tests.e2e.commands import run_mesh
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 
 DNS_PORT = 8600
+# Frequent probes yield coordinates sooner. The multiplier keeps a slow server from being declared failed by them.
+SETTINGS = {"gossip_wan": {"probe_interval": "1s", "probe_timeout": "800ms", "suspicion_mult": 30}}
 
 
 @pytest.fixture(scope="module")
@@ -22,10 +22,11 @@ def agents(tmp_path_factory):
     folder = tmp_path_factory.mktemp("datacenters")
     common = (f"-encrypt={base64.b64encode(bytes(16)).decode()}", f"-dns-port={DNS_PORT}", "-proxy-workers=1")
     server = (*common, "-server", "-bootstrap-expect=1")
-    here = AgentProcess("here", folder, *server)
+    here = AgentProcess("here", folder, *server, settings=SETTINGS)
     joining = (f"-retry-join={here.gossip_address}", "-retry-interval=1s", "-hcl=translate_wan_addrs = true")
     client = AgentProcess("client", folder, *common, *joining)
-    there = AgentProcess("there", folder, *server, "-datacenter=dc2", f"-retry-join-wan={here.address}")
+    federating = ("-datacenter=dc2", f"-retry-join-wan={here.address}", "-retry-interval-wan=1s")
+    there = AgentProcess("there", folder, *server, *federating, settings=SETTINGS)
     made = (here, client, there)
     try:
         for agent in made:
@@ -48,22 +49,15 @@ def ask(agent: AgentProcess, name: str) -> tuple[int, set[str]]:
     return answer.rcode(), {str(item) for records in answer.answer for item in records}
 
 
-def mesh(agent: AgentProcess, *arguments: str) -> str:
-    command, environment = [sys.executable, "-m", "agent", *arguments], {**os.environ, "MESH_HTTP_ADDR": agent.url}
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, env=environment)
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout
-
-
 def places(agent: AgentProcess) -> list[tuple[str, str]]:
-    """Each datacenter whose coordinates are known, and the first server there: a probe tells, every five seconds."""
+    """Each datacenter whose coordinates are known, and the first server there."""
     answer = json.loads(agent.get("/v1/coordinate/datacenters"))
     return [(one["Datacenter"], one["Coordinates"][0]["Node"]) for one in answer]
 
 
 def test_each_datacenter_has_its_own_state_and_every_agent_reaches_both(agents):
     here, client, there = agents
-    assert mesh(client, "kv", "put", "-datacenter=dc2", "key", "over there")
+    assert run_mesh(client, "kv", "put", "-datacenter=dc2", "key", "over there").stdout
     assert there.get("/v1/kv/key?raw") == b"over there"
     assert here.get("/v1/kv/key") == b""
     for agent in (here, client):
@@ -88,11 +82,11 @@ def test_a_blocking_query_ends_with_the_change_in_the_other_datacenter(agents):
     index = json.loads(client.get("/v1/kv/waited?dc=dc2"))[0]["ModifyIndex"]
     found: list[bytes] = []
     reader = threading.Thread(
-        target=lambda: found.append(client.get(f"/v1/kv/waited?dc=dc2&raw&wait=15s&index={index}"))
+        target=lambda: found.append(client.get(f"/v1/kv/waited?dc=dc2&raw&wait=5m&index={index}"))
     )
     reader.start()
     there.put("/v1/kv/waited", 2)
-    reader.join(20)
+    reader.join(READY_S)
     assert found == [b"2"]
 
 
@@ -132,7 +126,7 @@ def test_events_and_keys_reach_the_agents_of_both(agents):
     assert json.loads(here.get("/v1/event/list")) == []
     new = base64.b64encode(bytes(range(32))).decode()
     for action in ("-install", "-use"):
-        mesh(client, "keyring", f"{action}={new}")
+        run_mesh(client, "keyring", f"{action}={new}")
     reports = json.loads(client.get("/v1/operator/keyring"))
     assert [(one["WAN"], one["Datacenter"], one["PrimaryKeys"]) for one in reports] == [
         (True, "dc1", {new: 2}),
@@ -143,10 +137,12 @@ def test_events_and_keys_reach_the_agents_of_both(agents):
 
 def test_a_datacenter_that_is_away_is_an_error_that_says_so(agents):
     here, client, there = agents
+    there.put("/v1/kv/outage", 1)
     there.kill()
     for agent in (client, here):
         status, text = agent.request("GET", "/v1/kv/key?dc=dc2")
         assert (status, text) == (500, b"Remote DC has no server currently reachable")
     assert ask(client, "web.service.dc2.consul")[0] == 2
     there.start()
-    wait_until(lambda: client.get("/v1/kv/key?dc=dc2&raw") == b"over there")
+    wait_until(lambda: client.get("/v1/kv/outage?dc=dc2&raw") == b"1")
+    wait_until(lambda: there.get("/v1/status/leader?dc=dc1"))

@@ -12,10 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.agents.processes import READY_S
 from tests.support.host.namespaces import hosts, needs_namespaces
 
 _COMMAND = [sys.executable, "-m", "agent", "demo", "-once"]
 _ROOT = Path(__file__).parents[2]
+_WHOLE_RUN_S = 600
 
 
 def _left_behind(mark: str) -> list[str]:
@@ -27,6 +29,7 @@ def _left_behind(mark: str) -> list[str]:
     return found
 
 
+@pytest.mark.smoke
 def test_the_demo_shows_everything_it_promises_and_leaves_nothing_behind() -> None:
     mark = uuid.uuid4().hex
     result = subprocess.run(
@@ -34,7 +37,7 @@ def test_the_demo_shows_everything_it_promises_and_leaves_nothing_behind() -> No
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=_WHOLE_RUN_S,
         cwd=_ROOT,
         env={**os.environ, "MARK": mark},
     )
@@ -61,7 +64,7 @@ def test_a_demo_that_is_interrupted_says_so_and_leaves_nothing_behind(number: si
         assert re.search(r"web UI will be available in a moment: http://127\.0\.0\.1:\d+/ui/$", demo.stdout.readline())
         assert "Starting three server agents" in demo.stdout.readline()
         demo.send_signal(number)
-        output, _ = demo.communicate(timeout=60)
+        output, _ = demo.communicate(timeout=READY_S)
     assert demo.returncode == 128 + number
     assert "Stopped before the end." in output
     assert _left_behind(mark) == []
@@ -75,7 +78,7 @@ def test_a_demo_whose_reader_goes_away_goes_on_to_its_end(tmp_path: Path) -> Non
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=_WHOLE_RUN_S,
         cwd=_ROOT,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )
@@ -89,7 +92,7 @@ def test_a_demo_that_cannot_have_its_ports_ends_with_the_reason() -> None:
         for port in range(18500, 19500, 100):
             stack.enter_context(host.listen("127.0.0.1", port))
         result = subprocess.run(
-            _COMMAND, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, cwd=_ROOT
+            _COMMAND, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=READY_S, cwd=_ROOT
         )
     assert result.returncode == 1
     assert "The demo failed: no free block of ports from 18500 to 19500" in result.stderr
@@ -99,7 +102,7 @@ def test_a_demo_whose_agents_fail_shows_their_reason_and_keeps_their_logs(tmp_pa
     (tmp_path / "cryptography.py").write_text("raise ImportError('no cryptography on this host')")
     environment = {**os.environ, "PYTHONPATH": str(tmp_path), "TMPDIR": str(tmp_path)}
     result = subprocess.run(
-        _COMMAND, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60, cwd=_ROOT, env=environment
+        _COMMAND, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=READY_S, cwd=_ROOT, env=environment
     )
     assert result.returncode == 1
     # Of the first to end.

@@ -1,38 +1,28 @@
 """`mesh intention dry-run` on a real cluster of three agents, from traffic that really flowed."""
 
 import json
-import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+from click.testing import Result
 
+from tests.e2e.commands import run_mesh
 from tests.support.agents.meshed_cluster import TO_API, Meshed, meshed
 from tests.support.agents.processes import wait_until
 from tests.support.peers.socket_peers import get
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+# Gossip must not declare a frozen agent failed, because no response is expected from a failed one.
+SETTINGS = {"gossip_lan": {"suspicion_mult": 64}}
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    with meshed(tmp_path_factory.mktemp("cluster"), servers=1, clients=2) as made:
+    with meshed(tmp_path_factory.mktemp("cluster"), servers=1, clients=2, settings=SETTINGS) as made:
         yield made
 
 
-def dry_run(made: Meshed, proposal: object, *flags: str, agent=None) -> subprocess.CompletedProcess[str]:
+def dry_run(made: Meshed, proposal: object, *flags: str, agent=None) -> Result:
     agent = agent or made.cluster.servers[0]
-    return subprocess.run(
-        [sys.executable, "-m", "agent", "intention", "dry-run", "-file=-", f"-http-addr={agent.url}", *flags],
-        input=json.dumps(proposal),
-        capture_output=True,
-        text=True,
-        cwd=REPOSITORY,
-        env=dict(os.environ),
-        timeout=30,
-        check=False,
-    )
+    return run_mesh(agent, "intention", "dry-run", "-file=-", *flags, stdin=json.dumps(proposal), status=None)
 
 
 def entry(name: str, *sources: dict, **more: object) -> dict:
@@ -43,7 +33,7 @@ def permit(action: str, **http: object) -> dict:
     return {"Action": action, "HTTP": http}
 
 
-def judged(result: subprocess.CompletedProcess[str]) -> dict[tuple[str, str, str], str]:
+def judged(result: Result) -> dict[tuple[str, str, str], str]:
     report = json.loads(result.stdout)
     assert report["Missing"] == []
     assert len(report["Answered"]) == 3
@@ -59,24 +49,24 @@ def test_what_was_seen_decides_what_a_proposal_would_cut(running):
     tight = entry("api", {"Name": "web", "Permissions": [get_only, permit("deny", PathPrefix="/")]})
 
     result = dry_run(running, tight, "-format=json", "-since=5m")
-    assert result.returncode == 2, result.stderr
+    assert result.exit_code == 2, result.stderr
     changes = judged(result)
     assert changes["web", "api", "/orders/*"] == "none"
     assert changes["web", "api", "/admin"] == "cut"
 
     result = dry_run(running, [tight, entry("echo", {"Name": "*", "Action": "deny"})], agent=running.web)
-    assert result.returncode == 2
+    assert result.exit_code == 2
     assert "would be cut" in result.stdout
     assert "GET /admin" in result.stdout
     assert "Queried 3 agents." in result.stdout
     assert "Note: some services were observed for less than the requested time: api for" in result.stderr
 
     audited = dry_run(running, {**tight, "Meta": {"mesh-intentions": "audit"}}, "-format=json")
-    assert audited.returncode == 0, audited.stdout
+    assert audited.exit_code == 0, audited.stdout
     assert judged(audited)["web", "api", "/orders/*"] in ("none", "audited")
 
     harmless = dry_run(running, entry("api", {"Name": "web", "Action": "allow"}))
-    assert harmless.returncode == 0, harmless.stdout
+    assert harmless.exit_code == 0, harmless.stdout
     assert "no observed traffic would change" in harmless.stdout
     assert "no sidecar of" not in harmless.stderr
     assert "no sidecar of apy responded" in dry_run(running, entry("apy", {"Name": "web", "Action": "deny"})).stderr
@@ -89,29 +79,24 @@ def test_denied_traffic_would_be_opened(running):
     wait_until(lambda: get(web.address, TO_API, path="/wanted")[0] == 403)
     result = dry_run(running, entry("api"), "-format=json")
     assert judged(result)["web", "api", "/wanted"] == "opened"
-    assert result.returncode == 0
+    assert result.exit_code == 0
     web.intend("web", "api", "allow")
     wait_until(lambda: get(web.address, TO_API)[0] == 200)
 
 
 def test_an_agent_that_does_not_answer_is_named(running):
-    server, agent = running.cluster.servers[0], running.cluster.clients[1]
-
-    def is_named_while_frozen() -> bool:
-        """On a busy host, gossip may declare the agent failed first. No response is expected from it then."""
-        wait_until(lambda: all(one["Status"] == 1 for one in json.loads(server.get("/v1/agent/members"))))
-        agent.running.send_signal(19)  # SIGSTOP
-        try:
-            result = dry_run(running, entry("api", {"Name": "web", "Action": "allow"}), "-all")
-        finally:
-            agent.running.send_signal(18)
-        assert result.returncode == 0, result.stderr
-        return "no response from c2" in result.stderr
-
-    assert any(is_named_while_frozen() for _ in range(5))
+    agent = running.cluster.clients[1]
+    agent.freeze()
+    try:
+        result = dry_run(running, entry("api", {"Name": "web", "Action": "allow"}), "-all")
+    finally:
+        agent.thaw()
+    assert result.exit_code == 0, result.stderr
+    assert "no response from c2" in result.stderr
+    running.wait_instances("c1", "c2")
 
 
 def test_a_proposal_that_is_none_says_why_and_exits_1(running):
     result = dry_run(running, entry("api"), "-since=3h")
-    assert result.returncode == 1
+    assert result.exit_code == 1
     assert "at most 60m" in result.stderr

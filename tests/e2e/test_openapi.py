@@ -4,7 +4,9 @@ import http.client
 import json
 import re
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from urllib.parse import quote, urlencode
 
 import pytest
@@ -14,7 +16,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis import GenerationMode
 
 from agent.api.openapi import field_descriptions, request_descriptions
-from tests.support.agents.processes import AgentProcess
+from tests.support.agents.processes import READY_S, AgentProcess, wait_until
+from tests.support.host.loopback import free_ports
 from tests.support.state.described_responses import Description
 
 CHOICES = {  # what a path has a choice of
@@ -37,7 +40,6 @@ TOO_LONG = {  # what is more than a name that nothing has
 }
 HEAD_BYTES = 70_000  # more than a request's head may have
 EXAMPLES = 3  # of each operation and mode
-ANSWER_S = 20.0
 BODY_BYTES = 17 << 20  # more than documents of other meshes may have
 # Whoever shows no token may do everything, so that no request ends before it is read.
 _TOKEN = "7f6b7a4e-0000-4000-8000-000000000001"
@@ -48,28 +50,32 @@ _LEAVE = "/v1/agent/leave"  # once, at the end
 _JOIN = "/v1/agent/join/{address}"  # nobody but a closed port is asked
 
 
-@pytest.fixture(scope="module")
-def agent(tmp_path_factory) -> Iterator[AgentProcess]:
+@contextmanager
+def filled_agent(folder: Path) -> Iterator[AgentProcess]:
     flags = "-dev", "-log-level=info", "-default-query-time=20ms", "-max-query-time=20ms", "-proxy-workers=1"
-    made = AgentProcess("n1", tmp_path_factory.mktemp("api"), *flags, settings={"acl": ACL})
+    made = AgentProcess("n1", folder, *flags, settings={"acl": ACL})
     made.start()
     try:
         made.wait_ready()
+        wait_until(lambda: b"serfHealth" in made.get("/v1/health/node/n1"))
+        wait_until(lambda: b"certified" in made.get("/v1/operator/tls"))
         fill(made)
         yield made
+        assert_quiet(made)
         status, _ = made.request("PUT", _LEAVE)
         assert status == 200
-        assert made.running.wait(ANSWER_S) == 0
+        assert made.running.wait(READY_S) == 0
     finally:
         made.kill()
 
 
 def fill(agent: AgentProcess) -> None:
     """Something of each kind, so that answers have rows."""
+    inbound, outbound = free_ports(2)
     sidecar = {
-        "Port": 21999,
+        "Port": inbound,
         "Check": {"TTL": "1h"},
-        "Proxy": {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 21998}]},
+        "Proxy": {"Upstreams": [{"DestinationName": "db", "LocalBindPort": outbound}]},
     }
     web = {"Name": "web", "Port": 80, "Tags": ["a"], "Meta": {"a": "b"}, "Check": {"TTL": "1h"}}
     agent.put("/v1/agent/service/register", web | {"Connect": {"SidecarService": sidecar}})
@@ -82,6 +88,24 @@ def fill(agent: AgentProcess) -> None:
     agent.put("/v1/event/fire/deploy", "x")
 
 
+def assert_quiet(agent: AgentProcess) -> None:
+    """Check that no request has caused an error in the log."""
+    assert _LOUD.findall(agent.log.read_text()) == []
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory) -> Iterator[AgentProcess]:
+    """An agent whose state no test changes."""
+    with filled_agent(tmp_path_factory.mktemp("api")) as made:
+        yield made
+
+
+@pytest.fixture
+def disposable_agent(tmp_path) -> Iterator[AgentProcess]:
+    with filled_agent(tmp_path) as made:
+        yield made
+
+
 @pytest.fixture(scope="module")
 def document(agent) -> dict:
     return json.loads(agent.get("/v1/openapi.json"))
@@ -89,9 +113,8 @@ def document(agent) -> dict:
 
 @pytest.fixture(autouse=True)
 def quiet(agent) -> Iterator[None]:
-    """What strangers send is no reason for an error in the log."""
     yield
-    assert _LOUD.findall(agent.log.read_text()) == []
+    assert_quiet(agent)
 
 
 def test_every_field_of_a_response_has_a_description(document):
@@ -185,7 +208,7 @@ class Asker:
 
     def __init__(self, agent: AgentProcess) -> None:
         self._agent = agent
-        self._connection = http.client.HTTPConnection(agent.address, agent.http, timeout=20)
+        self._connection = http.client.HTTPConnection(agent.address, agent.http, timeout=READY_S)
         self.wrong: list[str] = []
 
     def close(self) -> None:
@@ -298,7 +321,7 @@ def test_an_over_long_name_is_one_that_nothing_has(asker, operations):
 def test_a_body_that_is_too_large_is_refused_unread(agent, asker, operations):
     for operation in operations:
         if operation.method != "GET" and operation.path != "/v1/snapshot":
-            connection = http.client.HTTPConnection(agent.address, agent.http, timeout=ANSWER_S)
+            connection = http.client.HTTPConnection(agent.address, agent.http, timeout=READY_S)
             connection.putrequest(operation.method, operation.target())
             connection.putheader("Content-Length", str(BODY_BYTES))
             connection.endheaders(b"x" * 1000)
@@ -333,7 +356,7 @@ def test_every_operation_says_what_it_does(operations):
 
 
 @pytest.mark.parametrize("mode", GenerationMode, ids=lambda mode: mode.value)
-def test_whatever_is_asked_the_answer_is_as_described(agent, document, mode):
+def test_whatever_is_asked_the_answer_is_as_described(disposable_agent, document, mode):
     description = Description(document)
     paths = {path: item for path, item in document["paths"].items() if path != _LEAVE}
     here = [one for one in paths[_JOIN]["put"]["parameters"] if one["name"] != "wan"]
@@ -352,8 +375,8 @@ def test_whatever_is_asked_the_answer_is_as_described(agent, document, mode):
             ask(case)
 
     def ask(case: schemathesis.Case) -> None:
-        request = case.as_transport_kwargs(agent.url)
-        with session.request(**request, stream=True, timeout=ANSWER_S) as response:
+        request = case.as_transport_kwargs(disposable_agent.url)
+        with session.request(**request, stream=True, timeout=READY_S) as response:
             path = response.request.path_url.partition("?")[0]
             headers = {name.lower(): value for name, value in response.headers.items()}
             is_whole = "content-length" in headers  # a stream does not end before its client leaves

@@ -9,6 +9,7 @@ from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.resources.security_resources import DENY_ALL, manifest
 
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
+QUICK_LEAVE = {"gossip_lan": {"leave_propagate_delay": "0s"}}
 
 
 def mesh(agent: AgentProcess, *args: str, token: str = ROOT_TOKEN, stdin: str = "") -> str:
@@ -38,7 +39,8 @@ def join(server: AgentProcess, client: AgentProcess) -> None:
 
 
 def test_check_reports_a_service_that_cannot_return_to_the_catalog(server, tmp_path):
-    client, problem = AgentProcess("c1", tmp_path), "shop: registered on this agent but not in the catalog"
+    client = AgentProcess("c1", tmp_path, settings=QUICK_LEAVE)
+    problem = "shop: registered on this agent but not in the catalog"
     try:
         join(server, client)
         token = new_token(server, "-service-identity=shop")
@@ -57,7 +59,8 @@ def test_check_reports_a_service_that_cannot_return_to_the_catalog(server, tmp_p
 
 
 def test_check_reports_a_revoked_node_until_it_rejoins(server, tmp_path):
-    client, problem = AgentProcess("c2", tmp_path), "revoked nodes: c2: still running"
+    client = AgentProcess("c2", tmp_path, settings=QUICK_LEAVE)
+    problem = "revoked nodes: c2: still running"
     try:
         join(server, client)
         mesh(server, "tls", "revoke", "c2")

@@ -1,4 +1,6 @@
-"""Three real servers that are killed, frozen, deposed or damaged under load: `make faults` (ARGS="kills --rounds 100").
+"""Three real servers that are killed, frozen, deposed or damaged under load: `.ci/run faults`.
+
+To run one scenario: `python -m tests.tools.faults kills --rounds 100`.
 
 Clients at every server read, write, compare-and-set and delete keys meanwhile. After each round some order of their
 calls must explain all answers; at the end every server must hold every write that was acknowledged.

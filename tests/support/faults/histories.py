@@ -13,10 +13,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 
-from tests.support.agents.processes import AgentProcess
+from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.faults.linearizability import Operation, violation
 
 KEYS = 3
+ANSWERED_MIN = 51
+"""A shorter history would prove little."""
 PAUSE_S = 0.005
 """Between two calls of a client; a history should be long, not the load heavy."""
 GIVE_UP_S = 15.0
@@ -139,14 +141,19 @@ class Clients:
         found = [(one.called, one.returned) for one in self.history if one.kind != "get" and one.returned != math.inf]
         return sorted(found, key=lambda times: times[1])
 
+    def wait_for_answers(self) -> None:
+        """Wait until the history is long enough to be checked."""
+        wait_until(
+            lambda: sum(not operation.is_pending for operation in self.history) >= ANSWERED_MIN,
+            why=lambda: f"fewer than {ANSWERED_MIN} of {len(self.history)} calls were answered",
+        )
+
     def stop(self) -> None:
         for client in self._clients:
             client.stop()
 
     def check(self) -> None:
         """Fails when no order of the calls explains the answers."""
-        answered = sum(1 for operation in self.history if not operation.is_pending)
-        assert answered > 50, f"only {answered} of {len(self.history)} calls were answered"
         found = violation(self.history)
         assert found is None, found
 
@@ -157,6 +164,7 @@ def linearizable(agents: Sequence[AgentProcess], clients: Clients) -> Iterator[N
     clients.add(agents)
     try:
         yield
+        clients.wait_for_answers()
     finally:
         clients.stop()
     clients.check()
