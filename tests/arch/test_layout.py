@@ -25,7 +25,7 @@ def test_pytest_finds_every_file_with_tests():
 
 
 def test_no_test_file_is_imported():
-    assert _files_matching(r"^\s*(from|import) tests\.[\w.]*(\.test_| import \(?[\w\s,]*\btest_)") == []
+    assert _files_matching(r"^\s*(from|import) tests\.[\w.]*(\.test_| import (\([^)]*|.*)\btest_)") == []
 
 
 def test_make_help_shows_every_target():

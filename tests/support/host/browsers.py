@@ -11,9 +11,7 @@ _MISSING = [
     *(["chromium"] if shutil.which("chromium") is None else []),
     *(name for name in ("playwright", "axe_playwright_python") if importlib.util.find_spec(name) is None),
 ]
-needs_browser = pytest.mark.skipif(
-    bool(_MISSING), reason=f"no {' and no '.join(_MISSING)} (make browser installs the last)"
-)
+needs_browser = pytest.mark.skipif(bool(_MISSING), reason=f"needs {', '.join(_MISSING)}: run `.ci/install browser`")
 _FLAGS = (
     "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync",

@@ -11,7 +11,7 @@ def needs(*programs: str, as_root: bool = False) -> pytest.MarkDecorator:
     missing = [program for program in programs if shutil.which(program) is None]
     if as_root and os.geteuid() != 0:
         missing.append("root")
-    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)}")
+    return pytest.mark.skipif(bool(missing), reason=f"needs {', '.join(missing)} (see .ci/install)")
 
 
 needs_history = pytest.mark.skipif(
