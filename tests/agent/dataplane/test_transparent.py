@@ -108,6 +108,14 @@ def world(module_world):
     assert module_world.worker.counters()["mesh_worker_handler_faults"] == 0, module_world.worker.log.read_text()
 
 
+@pytest.fixture
+def new_worker(world, tmp_path_factory):
+    """Replace the worker, for tests that read totals, or warnings that a worker does not repeat."""
+    world.close()
+    world.worker = WorkerProcess(tmp_path_factory.mktemp("transparent"))
+    world.begin()
+
+
 def listen(address, port):
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     listener = socket.create_server((address, port), family=family)
@@ -168,7 +176,7 @@ def test_an_address_with_a_port_of_its_own_comes_before_one_for_every_port(world
         assert world.accept(api).read(1) == b"x"
 
 
-def test_what_is_no_service_goes_where_it_was_going_and_either_side_may_begin(world):
+def test_what_is_no_service_goes_where_it_was_going_and_either_side_may_begin(world, new_worker):
     world.serve(world.virtual("api", API, "tcp"))
     with listen(OUTSIDE, 25) as mail, listen(OUTSIDE, 80) as web:
         client = world.dial(OUTSIDE, 25)
@@ -198,13 +206,13 @@ def test_ipv6_is_redirected_as_ipv4_is(world):
     assert world.outcomes() == {"mesh": 1, "outside": 1}
 
 
-def test_a_destination_that_refuses_ends_the_connection_and_is_counted(world):
+def test_a_destination_that_refuses_ends_the_connection_and_is_counted(world, new_worker):
     world.serve()
     assert world.dial(OUTSIDE, 9).at_end()
     assert world.worker.counter("envoy_cluster_upstream_cx_connect_fail") == 1
 
 
-def test_with_mesh_destinations_only_nothing_else_is_reached(world):
+def test_with_mesh_destinations_only_nothing_else_is_reached(world, new_worker):
     world.serve(world.virtual("api", API, "tcp"), mesh_only=True)
     with listen(OUTSIDE, 80) as outside, listen("127.0.0.1", 8001) as api:
         assert world.dial(OUTSIDE, 80).at_end()

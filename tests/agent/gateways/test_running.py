@@ -54,7 +54,7 @@ def test_a_gateways_workers_hold_only_its_own_certificate(mesh):
     held = json.loads(mesh.agent.get("/v1/agent/proxy/config"))["Workers"]
     services = {one["Pid"]: {listener["Service"] for listener in one["Listeners"]} for one in held}
     assert services[workers(mesh)["edge"]] == {"edge"}
-    assert services[workers(mesh)[""]] == {"web"}
+    assert services[workers(mesh)[""]] - {"cart", "cart_shop"} == {"web"}  # other tests add these backends
 
 
 def test_a_port_in_use_is_reported_once_and_opened_when_it_is_free(mesh):
@@ -67,7 +67,7 @@ def test_a_port_in_use_is_reported_once_and_opened_when_it_is_free(mesh):
         assert mesh.request(80, host="web.example", gateway="edge").status == 200
     mesh.wait(8081, host="web.example", gateway="edge")
     wait_until(lambda: mesh.check("edge")["Status"] == "passing")
-    assert mesh.agent.log.read_text().count("Address already in use") == 1
+    assert mesh.agent.log.read_text().count("8081: Address already in use") == 1
 
 
 def test_a_gateway_is_in_the_workers_list_and_in_the_metrics(mesh):
