@@ -1,4 +1,4 @@
-# A fresh machine needs only python3 (with venv), make and git: each target installs what it uses (.ci/install).
+# Each target installs what it uses (.ci/install). `demo` and `test` need only python3 (with venv), make and git.
 # `.ci/run` has the test suites that take longer.
 PYTHON ?= python3
 ARGS   ?=
@@ -68,5 +68,5 @@ lock:  ## Lock the development dependencies (ARGS=--upgrade takes the newest ver
 	.tools/bin/uv pip compile --quiet --native-tls --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
 		--all-extras --group dev --group browser --group docs --group tools pyproject.toml --output-file packaging/constraints.txt $(ARGS)
 
-clean:  ## Remove everything that the targets installed or built
+clean:  ## Remove what the targets installed or built in this folder
 	rm -rf .venv .tools .site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

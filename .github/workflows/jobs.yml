@@ -31,6 +31,7 @@ jobs:
       options: --privileged --init
       volumes:
         - /tmp # containerd cannot put overlayfs on the container's own overlayfs
+        - /lib/modules:/lib/modules:ro # the Kubernetes node loads br_netfilter
     steps:
       - name: Install the prerequisites
         run: |
@@ -45,7 +46,7 @@ jobs:
         if: matrix.job == 'scripts'
         with:
           node-version: 22
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: .ci/run "$JOB"

@@ -9,7 +9,9 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-def obstacle(monkeypatch):
+def obstacle(monkeypatch, tmp_path):
+    (tmp_path / "Python.h").touch()  # the host may lack Python's headers
+    monkeypatch.setattr("sysconfig.get_path", lambda _: tmp_path)
     monkeypatch.delenv("MESH_COMPILE", raising=False)
     return runpy.run_path(str(ROOT / "packaging/hatch_build.py"))["_obstacle"]
 

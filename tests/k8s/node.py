@@ -2,7 +2,8 @@
 
 Without an image, only the control plane runs.
 Everything, the command too, is in network, process, mount and cgroup namespaces of its own, and ends with this program.
-The node cannot change the host's sysctls or folders, and this program fails if they differ afterwards.
+The host's sysctls and Kubernetes folders are shielded from the node, and this program fails if they differ afterwards.
+With cgroup v2, the controllers that it enables in the parent cgroup stay enabled.
 It needs root, and the programs of `.ci/install system kubernetes`.
 """
 
@@ -47,7 +48,7 @@ KUBELET_SYSCTLS = {
 OVERLAID = ("/etc", "/opt", "/usr/libexec", "/var/lib")  # the node's writes to these go to its work folder
 # What must be the same on the host after a run. The kernel changes VOLATILE_SYSCTLS by itself.
 HOST_SYSCTLS = ("fs", "kernel", "net/netfilter", "vm")
-VOLATILE_SYSCTLS = ("ns_last_pid", "perf_event_max_sample_rate", "stat_refresh", "tainted")
+VOLATILE_SYSCTLS = "hung_task_warnings max_newidle_lb_cost ns_last_pid perf_event_max_sample_rate stat_refresh tainted"
 HOST_FOLDERS = """/etc/cni /opt/cni /opt/containerd /run/containerd /run/mesh-cni /usr/libexec/kubernetes /var/lib/cni
 /var/lib/containerd /var/lib/kubelet /var/log/containers /var/log/pods ~/.kube"""
 
@@ -81,10 +82,13 @@ def check_host() -> None:
         sys.exit("pods need root: the node makes network namespaces and cgroups")
     if missing := [name for name in PROGRAMS.split() if not shutil.which(name)]:
         sys.exit(f"pods need {', '.join(missing)}: run `.ci/install system kubernetes`")
-    if "overlay" not in Path("/proc/filesystems").read_text():
-        subprocess.run(["modprobe", "overlay"], capture_output=True)
-        if "overlay" not in Path("/proc/filesystems").read_text():
-            sys.exit("pods need overlayfs, which this kernel lacks")
+    is_loaded = {
+        "overlay": "overlay" in Path("/proc/filesystems").read_text(),
+        "br_netfilter": Path("/proc/sys/net/bridge").exists(),  # otherwise a pod's replies bypass the Service's NAT
+    }
+    for module, loaded in is_loaded.items():
+        if not loaded and subprocess.run(["modprobe", module]).returncode:
+            sys.exit(f"pods need the kernel module {module}")
 
 
 def host_state() -> dict[str, object]:
@@ -93,7 +97,7 @@ def host_state() -> dict[str, object]:
     for group in HOST_SYSCTLS:
         for file in Path("/proc/sys", group).rglob("*"):
             with suppress(OSError):  # a folder, or write-only
-                if file.stat().st_mode & stat.S_IWUSR and file.name not in VOLATILE_SYSCTLS:
+                if file.stat().st_mode & stat.S_IWUSR and file.name not in VOLATILE_SYSCTLS.split():
                     state[str(file)] = file.read_text().strip()
     for name in HOST_FOLDERS.split():
         folder = Path(name).expanduser()
