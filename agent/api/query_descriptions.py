@@ -76,6 +76,7 @@ _PARAMETERS: Mapping[str, tuple[Schema, str]] = {
     "segment": (_TEXT, "The network segment; only the default segment is supported"),
     "separator": (_TEXT, "With `keys`: cut names after the first separator that follows the prefix"),
     "service": (_TEXT, "Filter by service"),
+    "unsynced": (_FLAG, "Omit the proxies that are synced"),
     "services": (_FLAG, "Rotate the CA for services instead of the CA for agents"),
     "servicename": (_TEXT, "Filter by service identity"),
     "window": (_NUMBER, "The time window in seconds, from 10 to 3600; defaults to 60"),

@@ -47,6 +47,7 @@ from agent.api.middleware.revocation import revocable
 from agent.api.observability.cluster_tap import ClusterTapApi
 from agent.api.observability.egress import EgressApi
 from agent.api.observability.overview import OverviewApi, security_of
+from agent.api.observability.proxies import ProxiesApi
 from agent.api.observability.remote_clusters import RemoteClustersApi
 from agent.api.observability.signals import SignalsApi
 from agent.api.observability.target_reports import TargetReportsApi
@@ -342,6 +343,7 @@ class Api:
             ).routes(),
             *SignalsApi(datacenter, signals, journal, self._runtime).routes(),
             *EgressApi(datacenter, signals).routes(),
+            *ProxiesApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *RemoteClustersApi(backend, datacenter, self._cache).routes(),
         )
 

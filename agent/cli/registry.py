@@ -73,6 +73,9 @@ SECTIONS: dict[str, dict[str, Listed]] = {
         "proxy-config": Listed(
             "agent.cli.service_mesh.proxy_config", "proxy_config", "Show the configuration of the local proxies"
         ),
+        "proxy-status": Listed(
+            "agent.cli.diagnosis.proxy_status", "proxy_status", "List all proxies and the age of their configuration"
+        ),
         "redirect-traffic": Listed(
             "agent.cli.local.redirect_traffic",
             "redirect_traffic",

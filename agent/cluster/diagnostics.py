@@ -27,8 +27,16 @@ def own_report(
 class Diagnostics:
     """The handler of DiagnosticsCall."""
 
-    def __init__(self, node_id: str, servers: ServerList, pool: RpcPool, own: Callable[[], ServerDiagnostics]) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        servers: ServerList,
+        pool: RpcPool,
+        own: Callable[[], ServerDiagnostics],
+        stream_ages_s: Callable[[], dict[str, float]] = dict,
+    ) -> None:
         """Create the handler. `own` returns the report of this server, whose ID is `node_id`."""
+        self._stream_ages_s = stream_ages_s
         self._node_id = node_id
         self._servers = servers
         self._pool = pool
@@ -36,7 +44,11 @@ class Diagnostics:
 
     async def answer(self, call: DiagnosticsCall) -> tuple[ServerDiagnostics, ...]:
         """Return the reports, sorted by node name. The other servers authorize the caller again."""
-        reports = [self._own()]
+        own = self._own()
+        if call.with_streams and call.asker.token is None:  # the names are not filtered by a token's permissions
+            # A server's own proxies need no stream: they are current if the server can be reached.
+            own = replace(own, streams=self._stream_ages_s() | {own.node: 0.0})
+        reports = [own]
         body = CALLS.encode(replace(call, here_only=True))
 
         async def ask(server: ServerMember) -> None:

@@ -24,6 +24,7 @@ from agent.cluster.gauges import add_rpc_gauges, add_state_gauges, sample_contac
 from agent.cluster.identity import ClusterIdentity
 from agent.cluster.journal import JournalKeeper
 from agent.cluster.leading import make_duties
+from agent.cluster.proxy_status import ProxyStatuses
 from agent.cluster.publishing import make_subscription_server
 from agent.cluster.raft_inbox import RaftInbox
 from agent.cluster.remotes import RemoteClusters
@@ -190,6 +191,7 @@ class ServerCluster(Cluster):
         self._remote_clusters = self._make_remote_clusters(registry)
         self.peering = self._make_peering()
         self._backups = self._make_backups()
+        self._proxy_statuses = ProxyStatuses(self, metrics)
         self._answer_calls(sessions)
         self.subscribe(self._duties.handle_event)
         self.subscribe(self._identity.handle_event)
@@ -384,7 +386,8 @@ class ServerCluster(Cluster):
         answer(ConfigureCaCall, lambda call: duties.authority.configure(call.config))
         answer(PrivateKeyCall, KeyRequests(self.store, self.guard, config.datacenter).answer)
         answer(ArchiveCall, archives.answer, has=lambda call: call.archive_id in archives)
-        answer(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own).answer)
+        streams = self.subscriptions.stream_ages_s
+        answer(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own, streams).answer)
         answer(OperatorCall, lambda call: self.voters.operate(call.action))
         answer(BootstrapCall, self._bootstrapper.answer)
         answer(ServerSettingsCall, settings)
@@ -517,6 +520,7 @@ class ServerCluster(Cluster):
                 nursery.start_soon(self._own_certificate.run)
                 nursery.start_soon(self._auditor.run)
                 nursery.start_soon(self._backups.run)
+                nursery.start_soon(self._proxy_statuses.run)
                 nursery.start_soon(self._remote_clusters.run)
                 nursery.start_soon(self.peering.port.run)
                 nursery.start_soon(self._journal.run, self.backend)

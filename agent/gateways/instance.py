@@ -17,6 +17,7 @@ from mesh.gateways.acme.challenges import confirmation
 from mesh.model.check import CheckStatus
 from mesh.proxy.resources import bound_keys
 from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxy.sync_status import SyncState
 
 _LOG = logging.getLogger("mesh.gateways")
 
@@ -53,8 +54,13 @@ class GatewayInstance:
         self._isolation = Isolation(host.state.tenants, host.acls_enforced)
         self._confined: set[str] = set()  # the proxy IDs that `_isolation` knows
         self._updates = 0  # those that reached the workers; one that waits for a backend is followed by no pause
+        self._pushed: Mapping[str, SidecarConfig] | None = None  # None while the gateway cannot be rendered
         self._ends_at = math.inf
         self._changed = trio.Event()
+
+    def sync_state(self) -> SyncState:
+        """Return whether the workers serve the gateway's latest configuration."""
+        return "pending" if self._pushed is None else self._delivery.sync_state(self._pushed)
 
     def changed(self) -> None:
         """Render the gateway again, because one of its inputs may have changed."""
@@ -116,6 +122,7 @@ class GatewayInstance:
             return await self._update()
         except Exception:
             _LOG.exception("gateway %s cannot be updated", self.registration.service.service_id)
+        self._pushed = None
         status: CheckStatus = "warning" if self._plane.running else "critical"
         await self.check.publish(Report(status, ("the gateway's configuration is out of date; see the agent's log",)))
         return trio.current_time() + RETRY_S_MAX
@@ -128,6 +135,7 @@ class GatewayInstance:
             wanted = await self._source.render(registration, delivery.accepted, needs_all=needs_all)
         if isinstance(wanted, Waiting):
             if wanted.reason:
+                self._pushed = None
                 status: CheckStatus = "warning" if self._plane.running else "critical"
                 await self.check.publish(Report(status, (wanted.reason,)), registration.service)
             return wanted.until
@@ -135,6 +143,7 @@ class GatewayInstance:
         delivery.retry_if_due()
         self._plane.refresh()
         await delivery.push(configs)
+        self._pushed = configs
         self._updates += 1
         if delivery.taken:
             delivery.retry_at = min(delivery.retry_at, trio.current_time() + PORT_RETRY_S)

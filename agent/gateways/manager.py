@@ -23,6 +23,7 @@ from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.names import fold
+from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.gateway_settings import is_managed
 
@@ -69,6 +70,13 @@ class GatewayManager:
             if group in checks
             for reason in checks[group].report.problems
         )
+
+    def sync_state(self, gateway: Service) -> SyncState | None:
+        """Return whether the workers serve a gateway's latest configuration, or None if this agent does not run it."""
+        group = group_of(gateway)
+        if group in self._instances:
+            return self._instances[group].sync_state()
+        return "pending" if group in self._unstarted else None
 
     def tokens_changed(self) -> None:
         """Request certificates again for the gateways that declare a namespace and use one of the agent's tokens."""

@@ -20,6 +20,7 @@ from agent.credentials.store import Credentials
 from agent.definitions import configured_checks, configured_services
 from agent.gateways import GatewayHost, GatewayManager
 from agent.gossip.servers import ServerList, parse_server
+from agent.host.proxy_monitor import ProxyMonitor
 from agent.jwks.key_sets import KeySets
 from agent.net.addresses import LOOPBACK, has_ipv6
 from agent.netns.client import BrokerClient
@@ -45,7 +46,8 @@ from agent.workers.signals import SignalReader
 from agent.workers.views import WorkerViews
 from mesh.errors import ConfigError, MeshError
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
-from mesh.model.catalog import SIDECAR_KIND, Node
+from mesh.model.catalog import SIDECAR_KIND, Node, Service
+from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.endpoints import locality_of
 
 _LOG = logging.getLogger("mesh.agent")
@@ -165,6 +167,7 @@ class Host:
         self._tracing = tracing_from_environment()
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
+        self.proxies = ProxyMonitor(self.state, self.external, self._sync_state)
         self._failed_hosts = FailedHosts(lambda: self.workers.workers)
         self.external_traffic = ExternalTraffic(trio.current_time)
         self.views = WorkerViews(self.workers, self.external_traffic)
@@ -191,7 +194,13 @@ class Host:
             self._runtime.random_source("edges"),
             node=self._config.node_name,
             cluster_size=cluster_size,
+            proxies=self.proxies.reports,
         )
+
+    def _sync_state(self, proxy: Service) -> SyncState | None:
+        if proxy.kind == SIDECAR_KIND:
+            return self.sidecars.sync_state(proxy.service_id)
+        return self.gateways.sync_state(proxy)
 
     def _make_sidecars(self, backend: Datacenter, acls_enforced: Callable[[], bool]) -> SidecarManager:
         plane = DividedPlane(
@@ -354,6 +363,7 @@ class Host:
             nursery.start_soon(self._keep_running, "default intention policy", self.intention_default.run)
             nursery.start_soon(self._keep_running, "sidecars", self.sidecars.run)
             nursery.start_soon(self._keep_running, "gateways", self.gateways.run)
+            nursery.start_soon(self._keep_running, "proxy monitor", self.proxies.run)
             nursery.start_soon(self._keep_running, "JWKS fetcher", self._key_sets.run)
             nursery.start_soon(self._keep_running, "failed host reporter", self._failed_hosts.run)
             nursery.start_soon(self._keep_running, "edge reporter", self._edges.run)

@@ -3,6 +3,7 @@
 import select
 import socket
 import ssl
+import struct
 from typing import NamedTuple
 
 import trio
@@ -28,9 +29,19 @@ SERVER_SNI = "server.mesh.invalid"  # the TLS server name that servers send, so 
 PING_INTERVAL_S_MAX = 25.0  # at a server with many connections; two intervals fit into its idle timeout
 RECONNECT_S_MIN = 0.05
 RECONNECT_S_MAX = 2.0
+_LAST_ACK = struct.Struct("=56xI")  # `tcpi_last_ack_recv` of `struct tcp_info`
 _USER_TIMEOUT_MS = 10_000  # unacknowledged bytes for this long break the connection (Linux)
 # Without POLLRDHUP, only a close of both directions is seen.
 _CLOSED_BY_PEER = getattr(select, "POLLRDHUP", select.POLLHUP)
+
+
+def silence_s(stream: trio.SocketStream) -> float:
+    """Return the seconds since the peer's kernel last acknowledged anything, or 0 in a sandbox without `TCP_INFO`."""
+    try:
+        (last_ack_ms,) = _LAST_ACK.unpack(stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK.size))
+    except (OSError, struct.error):
+        return 0.0
+    return float(last_ack_ms) / 1000
 
 
 def tune_socket(stream: trio.SocketStream) -> None:

@@ -41,16 +41,21 @@ class OverloadStatus(msgspec.Struct, frozen=True):
 
 
 class ServerDiagnostics(msgspec.Struct, frozen=True):
-    """The report of one server. `error` is set, and the rest is empty, if the server could not be queried."""
+    """The report of one server. `error` is set, and the rest is empty, if the server could not be queried.
+
+    `streams` has the result of `SubscriptionServer.stream_ages_s` if the call asks for it. Earlier releases omit it.
+    """
 
     node: str
     is_leader: bool = False
     backups: BackupStatus | None = None
     error: str = ""
     overload: OverloadStatus = OverloadStatus()
+    streams: dict[str, float] | None = None
 
 
 class DiagnosticsCall(Call[tuple[ServerDiagnostics, ...]], frozen=True, tag="diagnostics"):
     """A request for the reports of all live servers, or only of the called server if `here_only` is true."""
 
     here_only: bool = False
+    with_streams: bool = False

@@ -10,6 +10,7 @@ import msgspec
 
 from agent.rpc.call import LeaderCall
 from mesh.authz.observed import ObservedListener
+from mesh.proxy.sync_status import NodeProxies, ProxySync
 from mesh.proxy.tap import TapAsked, Tapped
 from mesh.proxy.target_report import TargetReport
 from mesh.signals.report import Signals, SignalsAsked
@@ -22,7 +23,8 @@ class EdgesAsked(msgspec.Struct, frozen=True):
 
     By default, the leader asks for the traffic of the last `since_s` seconds. If `towards` is set to a service name, it
     asks for the health and response statistics of that service's instances. If `signals` is set, it asks for traffic
-    metrics. If `tap` is set, it asks for individual requests that have recently finished.
+    metrics. If `tap` is set, it asks for individual requests that have recently finished. If `proxies` is true, it
+    asks for the sync state of the agent's proxies.
     """
 
     question: int
@@ -30,14 +32,15 @@ class EdgesAsked(msgspec.Struct, frozen=True):
     towards: str = ""
     signals: SignalsAsked | None = None
     tap: TapAsked | None = None
+    proxies: bool = False
 
 
 class EdgesPollCall(LeaderCall[EdgesAsked], frozen=True, tag="edges_poll"):
     """An agent's long poll for the leader's next traffic query. It also carries the results of the previous query.
 
     The field `answers` is the number of the previous query, or 0 if there was none. Depending on that query, the
-    results are in `listeners` (observed traffic), `reports` (instance health), `signals` (traffic metrics) or `tapped`
-    (individual requests). The module `agent.workers.edges` makes these calls.
+    results are in `listeners` (observed traffic), `reports` (instance health), `signals` (traffic metrics), `tapped`
+    (individual requests) or `proxies`. The module `agent.workers.edges` makes these calls.
 
     The leader holds the poll for `hold_s` seconds, but at most `wait_s`. Earlier releases always hold it for 60 s.
     """
@@ -53,6 +56,7 @@ class EdgesPollCall(LeaderCall[EdgesAsked], frozen=True, tag="edges_poll"):
     signals: Signals | None = None
     tapped: Tapped | None = None
     hold_s: float = 60.0
+    proxies: tuple[ProxySync, ...] | None = None
 
 
 class EdgesGathered(msgspec.Struct, frozen=True):
@@ -64,6 +68,7 @@ class EdgesGathered(msgspec.Struct, frozen=True):
     reports: tuple[TargetReport, ...] = ()
     signals: Signals | None = None
     tapped: tuple[Tapped, ...] = ()
+    proxies: tuple[NodeProxies, ...] = ()
 
 
 class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"):
@@ -71,10 +76,12 @@ class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"
 
     By default, it asks for the traffic of the last `since_s` seconds. If `towards` is set to a service name, it asks
     for the health of that service's instances. If `tap` is set, it asks for recently finished requests. If `signals` is
-    set, it asks for traffic metrics, which may be a few seconds old.
+    set, it asks for traffic metrics, which may be a few seconds old. If `proxies` is true, it asks for the sync state
+    of all proxies.
     """
 
     since_s: float
     towards: str = ""
     signals: SignalsAsked | None = None
     tap: TapAsked | None = None
+    proxies: bool = False

@@ -15,12 +15,14 @@ from agent.system.backoff import backoff_s
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.render import with_rules
 
 _LOG = logging.getLogger("mesh.sidecars")
 
 RETRY_S_MIN = 0.5
 RETRY_S_MAX = 30.0
+PUSH_S = 5.0  # sidecars are pending only if a push takes longer, since a busy host nearly always has one in flight
 
 
 class Delivery:
@@ -40,6 +42,7 @@ class Delivery:
         # rejected configurations with the reason, for `refusal`
         self._refusals: dict[str, tuple[SidecarConfig, str]] = {}
         self._failures = 0
+        self._pushing_since = float("inf")  # the start of the first push after the last one that the workers got
         self._directory: dict[str, str] = {}
 
     def set_directory(self, directory: dict[str, str]) -> None:
@@ -58,6 +61,13 @@ class Delivery:
         """Return why a worker rejected this configuration of the sidecar, or "" if no worker did."""
         refused, reason = self._refusals.get(proxy_id, (None, ""))
         return reason if refused is not None and refused == config != self.accepted.get(proxy_id) else ""
+
+    def sync_state(self, wanted: Mapping[str, SidecarConfig | None]) -> SyncState:
+        """Return whether the workers serve these configurations."""
+        if any(self.refusal(proxy_id, config) for proxy_id, config in wanted.items()):
+            return "rejected"
+        is_late = trio.current_time() > self._pushing_since + PUSH_S
+        return "pending" if is_late or not all(proxy_id in self.accepted for proxy_id in wanted) else "synced"
 
     def forget(self, proxy_ids: Iterable[str]) -> None:
         """Forget why these sidecars were rejected."""
@@ -83,7 +93,9 @@ class Delivery:
             return  # do not start a worker when there are no sidecars
         candidate = self._without_refused(wanted)
         if self._is_current and candidate == self.accepted:
+            self._pushing_since = float("inf")
             return
+        self._pushing_since = min(self._pushing_since, trio.current_time())
         try:
             try:
                 await self._configure(candidate)
@@ -94,6 +106,7 @@ class Delivery:
             _LOG.error("cannot send the sidecar configuration to the proxy workers, retrying: %s", error)
             self._retry_later()
             return
+        self._pushing_since = float("inf")
         if self._refused or self.taken:
             self._retry_later()
         else:

@@ -13,8 +13,10 @@ from agent.system.subscribers import Subscribers
 from mesh.model.catalog import Proxy
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from mesh.proxy.sync_status import SyncState
 
 NOT_CONNECTED = "the proxy is external, and no Envoy is connected for it; start one with `mesh connect envoy`"
+DENIED = "Envoy gets no updates, not even a new deny, because its ACL token is denied"
 
 
 class ExternalProxy(NamedTuple):
@@ -46,6 +48,7 @@ class ExternalProxies:
     def __init__(self, owners: ProxyOwners) -> None:
         self.owners = owners
         self.ports = (-1, -1)  # on which the xDS server listens: plaintext and TLS
+        self.denials: dict[str, str] = {}  # the problem of each proxy that lost its stream for lack of permissions
         self._proxies: dict[str, ExternalProxy] = {}
         self._statuses: dict[str, ExternalStatus] = {}
         self._subscribers = Subscribers[[str]]()
@@ -96,6 +99,25 @@ class ExternalProxies:
         if status != former:
             self._status_subscribers.tell(proxy_id)
 
+    def set_denial(self, proxy_id: str, reason: str) -> None:
+        """Record why the token of a proxy's Envoy is denied, or "" once that is over. Notify as `set_status` does."""
+        former = self.denials.pop(proxy_id, None)
+        if reason:
+            self.denials[proxy_id] = f"{DENIED}: {reason}"
+        if self.denials.get(proxy_id) != former:
+            self._status_subscribers.tell(proxy_id)
+
+    def sync_state(self, proxy_id: str) -> SyncState:
+        """Return whether an external proxy's Envoy has the configuration that this agent has for it."""
+        status = self.status(proxy_id)
+        if proxy_id in self.denials:
+            return "denied"
+        if not status.streams:
+            return "disconnected"
+        if status.has_rejected:
+            return "rejected"
+        return "synced" if status.is_synced and proxy_id in self._proxies else "pending"
+
     def subscribe_status(self, callback: Callable[[str], None]) -> Callable[[], None]:
         """Register a callback for the ID of each proxy whose status changes. Return a function that removes it."""
         return self._status_subscribers.add(callback)
@@ -105,4 +127,4 @@ class ExternalProxies:
         if not self.owners.is_external(proxy_id):
             return ()
         status = self.status(proxy_id)
-        return status.problems if status.streams else (NOT_CONNECTED, *status.problems)
+        return status.problems if status.streams else (self.denials.get(proxy_id, NOT_CONNECTED), *status.problems)

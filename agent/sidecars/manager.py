@@ -47,6 +47,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import Asks, ListServiceHealth, ListVirtualIps, MatchIntentions
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without
 from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.facts import HostFacts
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
@@ -201,6 +202,10 @@ class SidecarManager:
         accepted, taken = self._delivery.accepted.get(proxy_id), self._delivery.taken
         is_blocked = bool(taken) and accepted is not None and not bound_keys(accepted).isdisjoint(taken)
         return self.serves(proxy_id) and not is_blocked and proxy_id not in self._collisions
+
+    def sync_state(self, proxy_id: str) -> SyncState:
+        """Return whether the workers serve the sidecar's latest configuration."""
+        return self._delivery.sync_state({proxy_id: self._wanted.configs.get(proxy_id)})
 
     def _is_external(self, proxy_id: str) -> bool:
         return self._external is not None and self._external.owners.is_external(proxy_id)

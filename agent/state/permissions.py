@@ -40,6 +40,7 @@ from agent.rpc.credential_calls import PrivateKeyCall
 from agent.rpc.diagnostics_calls import DiagnosticsCall
 from agent.rpc.import_calls import WantImportsCall
 from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall
+from agent.rpc.proxy_status_calls import ProxyStatusCall
 from agent.rpc.replication_calls import EntryBatchCall, ReplicationCall
 from agent.rpc.subscription_calls import ReadIndexCall
 from agent.rpc.traffic_calls import EdgesGatherCall, EdgesPollCall
@@ -181,6 +182,7 @@ _RULES: Final[Mapping[type[object], Callable[[Store, Rights, Any], None]]] = {
     **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _peering),
     PlacesCall: _anybody,
     PrivateKeyCall: _anybody,  # the handler authorizes both the agent and the token
+    ProxyStatusCall: _diagnostics,  # the handler filters the nodes and services
     ReadIndexCall: _agent,
     RenewSessionCall: _session,
     ReplicationCall: _replication,

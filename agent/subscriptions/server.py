@@ -3,12 +3,14 @@
 import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import msgspec
 import trio
 
 from agent.logs.repeats import RepeatedLog
 from agent.rpc.caller import Caller
+from agent.rpc.connection import silence_s
 from agent.rpc.frames import CALL_BYTES_MAX, FrameStream
 from agent.subscriptions.freshness import Freshness
 from agent.subscriptions.outbox import Outbox, QueuedBytes
@@ -29,9 +31,14 @@ _AGE_S_MAX = 1e9
 class _Connection:
     """One agent's connection. `requested` is the number of its last request."""
 
-    __slots__ = ("caller", "outbox", "requested")
+    __slots__ = ("agent", "caller", "outbox", "plain", "requested")
 
-    def __init__(self, caller: Caller, outbox: Outbox) -> None:
+    def __init__(self, caller: Caller, outbox: Outbox, plain: trio.SocketStream) -> None:
+        self.agent = caller.node
+        if not caller.pin:  # many agents may share an operator's certificate
+            with suppress(OSError):
+                self.agent = plain.socket.getpeername()[0].removeprefix("::ffff:")
+        self.plain = plain
         self.caller = caller
         self.outbox = outbox
         self.requested = 0
@@ -69,6 +76,19 @@ class SubscriptionServer:
     def _wake(self) -> None:
         self._has_work.set()
 
+    def stream_ages_s(self) -> dict[str, float]:
+        """Return the seconds since each subscriber was known to have all updates, by node name or else by IP address.
+
+        Agents do not respond to heartbeats, but TCP acknowledges each one.
+        """
+        ages_s: dict[str, float] = {}
+        own_s = min(self._freshness.age_s, _AGE_S_MAX)
+        for stream, connection in self._connections.items():
+            if stream.acknowledged:
+                age_s = max(own_s, silence_s(connection.plain))
+                ages_s[connection.agent] = min(age_s, ages_s.get(connection.agent, age_s))
+        return ages_s
+
     async def run(self) -> None:
         """Publish changes, confirm requests and send heartbeats until cancelled."""
         async with trio.open_nursery() as nursery:
@@ -82,7 +102,7 @@ class SubscriptionServer:
         """Serve one agent's stream until it ends. Raises ProtocolError or Unreachable as `frames` does."""
         subscriber = Stream()
         async with trio.open_nursery() as nursery:
-            connection = _Connection(caller, Outbox(stream, plain, nursery, self._queued))
+            connection = _Connection(caller, Outbox(stream, plain, nursery, self._queued), plain)
             self._connections[subscriber] = connection
             try:
                 # Heartbeats detect an agent that has vanished: the socket fails when they stay unacknowledged.

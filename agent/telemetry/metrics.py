@@ -8,7 +8,7 @@ import math
 import re
 import time
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Literal, TypedDict
 
@@ -23,6 +23,7 @@ Labels = tuple[tuple[str, str], ...]
 MetricKey = tuple[str, Labels]
 EventKind = Literal["counter", "sample", "gauge"]
 MetricEvent = tuple[EventKind, MetricKey, float]
+Reading = tuple[Mapping[str, str], float]  # the labels and the value of one series
 
 _QUANTILES = (0.5, 0.9, 0.99)
 
@@ -148,6 +149,7 @@ class Metrics:
         self._totals: dict[MetricKey, float] = defaultdict(float)
         self._series: dict[MetricKey, _Series] = {}
         self._gauges: dict[MetricKey, Callable[[], float]] = {}
+        self._labelled_gauges: dict[str, Callable[[], Iterable[Reading]]] = {}
 
     def _interval_number(self) -> int:
         return int(self._unix_time_s() // INTERVAL_S)
@@ -195,6 +197,10 @@ class Metrics:
         """Register a gauge. `read` is called whenever metrics are exported, and must not raise or block."""
         self._gauges[_key(name, labels)] = read
 
+    def labelled_gauge(self, name: str, read: Callable[[], Iterable[Reading]]) -> None:
+        """Register a gauge whose series come and go. `read` returns the current ones, and must not raise or block."""
+        self._labelled_gauges[name] = read
+
     @contextmanager
     def tapped(self, events_max: int) -> Iterator[deque[MetricEvent]]:
         """Yield a queue that receives every counter increment and sample that is recorded while the context is open.
@@ -212,6 +218,8 @@ class Metrics:
         """Yield the key and current value of each gauge."""
         for key, read in self._gauges.items():
             yield key, read()
+        for name, read_all in self._labelled_gauges.items():
+            yield from ((_key(name, labels), value) for labels, value in read_all())
 
     def json_form(self) -> MetricsForm:
         """Return the response body of /v1/agent/metrics."""

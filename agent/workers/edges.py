@@ -19,6 +19,7 @@ from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker
 from mesh.authz.observed import MINUTES, ObservedListener, merged
 from mesh.errors import LimitExceeded, MeshError, Unreachable
+from mesh.proxy.sync_status import ProxySync
 from mesh.proxy.tap import TapAsked, TapFilter, Tapped, TapRecord
 from mesh.proxy.target_report import TargetReport
 from mesh.signals.report import Signals, SignalsAsked
@@ -162,12 +163,14 @@ class EdgeReporter:
         *,
         node: str,
         cluster_size: Callable[[], int] = lambda: 1,
+        proxies: Callable[[], tuple[ProxySync, ...]] = tuple,
     ) -> None:
         """Create the reporter. `node` is this host's node name.
 
         `signals` is a function that returns this host's traffic metrics for a query from the leader. Retries are
-        spread over a time that grows with `cluster_size`.
+        spread over a time that grows with `cluster_size`. `proxies` returns the sync state of this host's proxies.
         """
+        self._proxies = proxies
         self._cluster_size = cluster_size
         self._backend = backend
         self._traffic = traffic
@@ -197,6 +200,8 @@ class EdgeReporter:
         call = EdgesPollCall(self._node, asked.question)
         if not asked.question:
             return call
+        if asked.proxies:
+            return replace(call, proxies=self._proxies())
         if asked.signals is not None:
             return replace(call, signals=self._signals(asked.signals))
         if asked.tap is not None:

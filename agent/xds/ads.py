@@ -8,15 +8,15 @@ import trio
 from agent.services.local_state import LocalState
 from agent.sidecars.external_proxies import ExternalProxies
 from agent.system.gate import WAKE_UPS
-from agent.xds.access import Access
+from agent.xds.access import ID_CHARACTERS_MAX, TOKEN_HEADER, Access
 from agent.xds.encoding import encode_response, printable, request_of
-from agent.xds.grpc import Call, GrpcError, Status
+from agent.xds.grpc import Call, GrpcError, Status, first_error
 from agent.xds.protos import Message, parse
 from agent.xds.proxy import Client, ServedProxy
 from agent.xds.records import ProxyRecords
 from mesh.acl.tenants import owner_of
 from mesh.envoy.resources import LISTENER, SECRET
-from mesh.errors import LimitExceeded, MeshError, NotFound
+from mesh.errors import LimitExceeded, MeshError, NotFound, PermissionDenied, UnknownToken
 from mesh.model.catalog import Service
 from mesh.names import fold
 from mesh.xds.messages import Request, Response, Snapshot
@@ -57,6 +57,23 @@ class DiscoveryService:
 
     async def stream(self, call: Call) -> None:
         """Serve one stream until the client, its token or its proxy goes away."""
+        try:
+            await self._stream(call)
+        except* (PermissionDenied, UnknownToken) as group:
+            self._note_denial(call, first_error(group))
+            raise
+
+    def _note_denial(self, call: Call, error: MeshError) -> None:
+        """Mark the proxies that a denied token has left without a stream.
+
+        The token must be the one that the proxy used last, or else any caller could take a proxy out of service. An
+        unknown token is denied before the call names a proxy.
+        """
+        for proxy_id in self._records.proxies_with_token(call.header(TOKEN_HEADER) or ""):
+            if proxy_id not in self._proxies and fold(call.subject) in ("", fold(proxy_id[:ID_CHARACTERS_MAX])):
+                self._external.set_denial(proxy_id, str(error))
+
+    async def _stream(self, call: Call) -> None:
         first = parse(_REQUEST, await self._access.first_message(call))
         async with self._access.authorized(call, first.node.id) as registration:
             proxy_id = registration.service_id
@@ -98,6 +115,9 @@ class DiscoveryService:
                 upstreams = proxy.upstream_listeners
                 if snapshot[SECRET] is not former.get(SECRET):
                     await self._access.require_keys(call, registration, source.sidecar, proxy.key_pairs)
+                if not former:
+                    self._records.set_token(proxy_id, call.header(TOKEN_HEADER) or "")
+                    self._external.set_denial(proxy_id, "")
                 stream.receive_snapshot(snapshot)
             elif not self._external.owners.is_external(proxy_id):
                 break

@@ -266,7 +266,7 @@ class Connection:
             if call.fault:
                 self._on_error(call.subject, Status.INTERNAL, call.fault)
         except* MeshError as group:
-            error = _first(group)
+            error = first_error(group)
             status, text = _status_of(error), str(error)[:STATUS_CHARACTERS_MAX]
             self._on_error(call.subject, status, text)
         except* Exception:
@@ -282,6 +282,7 @@ async def _unknown_method(call: Call) -> None:
     raise GrpcError(Status.UNIMPLEMENTED, f"the gRPC method {call.path.decode('latin-1')!r} is not supported")
 
 
-def _first(group: ExceptionGroup[MeshError]) -> MeshError:
+def first_error(group: ExceptionGroup[MeshError]) -> MeshError:
+    """Return the first error of a group, which may be nested."""
     error = group.exceptions[0]
-    return _first(error) if isinstance(error, ExceptionGroup) else error
+    return first_error(error) if isinstance(error, ExceptionGroup) else error

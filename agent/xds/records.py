@@ -9,6 +9,7 @@ import secrets
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.system.files import replace_file
 from mesh.authz.withdrawal import Access, withdraws
@@ -19,12 +20,16 @@ _LOG = logging.getLogger("mesh.xds")
 
 
 class ProxyRecord(msgspec.Struct, frozen=True):
-    """The fields of `Options` with the same names, and the rules that Envoy last received for each port or chain."""
+    """The fields of `Options` with the same names, and the rules that Envoy last received for each port or chain.
+
+    `token_hash` identifies the ACL token of the last stream that was authorized.
+    """
 
     proxy_id: str
     log_key: str
     revocations: dict[str, int] = {}
     access: dict[str, Access] = {}
+    token_hash: bytes = b""
 
 
 class ProxyRecords:
@@ -49,6 +54,18 @@ class ProxyRecords:
         """Return the ID of the proxy that has this key, if there is one."""
         return self._by_key.get(_digest(log_key))
 
+    def proxies_with_token(self, token: str) -> list[str]:
+        """Return the IDs of the proxies whose last authorized stream had this ACL token."""
+        token_hash = _digest(token)
+        return [one.proxy_id for one in self._records.values() if one.token_hash == token_hash]
+
+    def set_token(self, proxy_id: str, token: str) -> None:
+        """Record the ACL token of a stream that has received the proxy's configuration."""
+        former = self._records.get(proxy_id)
+        if former is not None and former.token_hash != _digest(token):
+            self._keep(record := replace(former, token_hash=_digest(token)))
+            self._store(proxy_id, msgspec.json.encode(record))
+
     def update(self, sidecar: SidecarConfig) -> ProxyRecord:
         """Return the record for a proxy's next configuration, counting each port from which it withdraws access."""
         former = self._records.get(sidecar.proxy_id)
@@ -69,7 +86,7 @@ class ProxyRecords:
                 for name, now in access.items()
                 if name in former.access
             }
-            record = ProxyRecord(former.proxy_id, former.log_key, revocations, access)
+            record = replace(former, revocations=revocations, access=access)
         self._keep(record)
         self._store(record.proxy_id, msgspec.json.encode(record))
         return record

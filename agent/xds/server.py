@@ -57,6 +57,7 @@ class XdsServer:
             self._traffic.of(proxy_id, proxy.sidecar.service)
         elif not self._external.owners.is_external(proxy_id):
             self._records.remove(proxy_id)
+            self._external.set_denial(proxy_id, "")
             self._traffic.proxies.pop(proxy_id, None)
 
     async def serve(self, transport: trio.abc.Stream, client: str) -> None:

@@ -33,7 +33,9 @@ from mesh.model.transaction import CheckOperation, NodeOperation, ServiceOperati
 _ORIGIN = Origin(Document("the fleet benchmark", {}, ""), ())
 _UNUSED = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 # These components of Host never call a server.
-_LOCAL_COMPONENTS = frozenset({"checks", "worker supervisor", "traffic history", "traffic metrics reader"})
+_LOCAL_COMPONENTS = frozenset(
+    {"checks", "proxy monitor", "worker supervisor", "traffic history", "traffic metrics reader"}
+)
 
 
 class SharedGossip:

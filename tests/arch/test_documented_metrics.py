@@ -11,6 +11,7 @@ from mesh.proxy.access_log.flags import LONG_FORMS
 
 ROOT = Path(__file__).parents[2]
 TYPES = {"count": "counter", "gauge": "gauge", "sample": "summary", "sampler": "summary", "samples": "histogram"}
+TYPES["labelled_gauge"] = "gauge"
 AGENT_METRIC = re.compile(r"consul\.(?!log$)[\w.*-]+")
 SIDECAR_METRIC = re.compile(r"(envoy|mesh)_[a-z_*]+")
 

@@ -203,6 +203,7 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("PUT", "/v1/connect/ca/configuration"): _servers("operator", "write"),
     ("PUT", "/v1/internal/service-virtual-ip"): _servers("mesh", "write"),
     ("GET", "/v1/mesh/overview"): _INSTANCES,
+    ("GET", "/v1/mesh/proxies"): _servers("operator", "read"),  # filtered by node:read and service:read
     ("GET", "/v1/mesh/remote-clusters"): _here("mesh", "read"),
     ("GET", "/v1/mesh/egress"): _handler("service", "read", "less"),
     ("GET", "/v1/mesh/traffic"): _handler("service", "read", "less"),

@@ -16,6 +16,7 @@ from agent.cli.diagnosis import (
     connection_findings,
     findings,
     host_findings,
+    proxy_findings,
     remote_findings,
     replication_findings,
     server_findings,
@@ -144,6 +145,7 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     if own and connection_findings.has_subscriptions(own, members):
         yield from _of_subscriptions(queries)
     yield from _of_servers(queries)
+    yield from _of_updates(queries, own)
     yield from _of_remote_clusters(queries)
     yield from _of_replication(queries, members)
     yield from _of_access(queries, own)
@@ -181,6 +183,11 @@ def _of_servers(queries: Queries) -> Iterator[Finding]:
     yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[server_findings.ServerBackups, ...], look)
     shape = tuple[server_findings.AgentOverload, ...]
     yield from queries.evaluate("cluster", "/v1/operator/overload", shape, server_findings.of_overload)
+
+
+def _of_updates(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
+    look = partial(proxy_findings.of_updates, own_node=own.debug_config.get("NodeName", "") if own else "")
+    return queries.evaluate("cluster", "/v1/mesh/proxies", proxy_findings.ProxyList, look, params={"unsynced": "true"})
 
 
 def _of_remote_clusters(queries: Queries) -> Iterator[Finding]:

@@ -95,12 +95,13 @@ class Queries:
         shape: type[T],
         look: Callable[[T], Finding | Iterable[Finding]],
         method: str = "GET",
+        params: Mapping[str, str] | None = None,
     ) -> Iterator[Finding]:
         """Query `path`, and yield what `look` finds in the response, or why it could not be checked."""
         name = path.rpartition("/")[2]
         try:
             # Autopilot reports unhealthy servers with status 429 and the usual body.
-            response = self._api.attempt(method, path, accept=(429,) if path == _HEALTH else ())
+            response = self._api.attempt(method, path, params, accept=(429,) if path == _HEALTH else ())
             result = self._results[path] = msgspec.convert(response.json(), shape)
         except ErrorResponse as error:
             if _UNKNOWN_TOKEN in error.body and _SELF in self._results:

@@ -25,6 +25,8 @@ NAMES_MAX: Final = 10
 _ALIVE, _FAILED = 1, 4
 _REMOTE_UPSTREAM = re.compile(r"upstream (\S+): \S+ in \S+ (is unreachable|uses its last known|has no known)")
 _NO_ENVOY: Final = "no Envoy is connected"
+_ENVOY_DENIED: Final = "its ACL token is denied"
+_ENVOY_TOKEN_FIX: Final = "restart Envoy with a token that has service:write on its service; in Nomad, restart the job"
 _NODE_DOWN: Final = re.compile(rf"(?:[^']*: )?check '{SERF_HEALTH_NAME}' on ([^\s:]+)")  # a service's `why`
 
 
@@ -437,6 +439,8 @@ def _envoy_fix(problem: Problem) -> str:
 
 
 def _health_fix(service: Service) -> str:
+    if _ENVOY_DENIED in service.why:
+        return _ENVOY_TOKEN_FIX
     if "Maintenance Mode'" in service.why:
         flag = "" if "'Node Maintenance" in service.why else " -service=ID"
         return f"when the work is done, run on that node: mesh maint -disable{flag}"
@@ -494,6 +498,8 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
         elif problem.reason.startswith("Envoy rejected") or "is not sent to Envoy" in problem.reason:
             is_down = True  # Envoy keeps the previous version, which may have outdated rules
             fix = "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy"
+        elif _ENVOY_DENIED in problem.reason:
+            is_down, fix = True, _ENVOY_TOKEN_FIX
         elif _NO_ENVOY in problem.reason:
             fix = _envoy_fix(problem)
         elif "Envoys are connected" in problem.reason:

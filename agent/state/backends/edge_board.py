@@ -17,6 +17,7 @@ from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.turn import Turn
 from mesh.authz.observed import ObservedListener, merged
 from mesh.errors import LimitExceeded, NotLeader
+from mesh.proxy.sync_status import NodeProxies
 from mesh.signals.report import Signals, SignalsAsked, SignalsSum
 
 POLL_S = EdgesPollCall("").hold_s  # duration of a long poll that specifies none
@@ -112,7 +113,7 @@ class EdgeBoard:
         self._question += 1
         self._missing = set(expected())
         tap = call.tap and replace(call.tap, bytes_max=TAP_BYTES_MAX // max(1, len(self._missing)))
-        self._asking = EdgesAsked(self._question, call.since_s, call.towards, call.signals, tap)
+        self._asking = EdgesAsked(self._question, call.since_s, call.towards, call.signals, tap, call.proxies)
         self._answers, self._open = {}, True
         self._wake_polls()
         try:
@@ -131,12 +132,13 @@ class EdgeBoard:
             answers = [answer for answer in answers if answer.signals and answer.signals.egress is not None]
         answered = tuple(answer.node for answer in answers)
         return EdgesGathered(
-            () if call.signals else await _merged_listeners(answers),
+            () if call.signals or call.proxies else await _merged_listeners(answers),
             answered,
             tuple(sorted(set(expected()) - set(answered))),
             tuple(one for answer in answers for one in answer.reports),
             await _merged_signals(answers) if call.signals else None,
             tuple(answer.tapped for answer in answers if answer.tapped is not None),
+            tuple(NodeProxies(answer.node, answer.proxies) for answer in answers if answer.proxies is not None),
         )
 
 

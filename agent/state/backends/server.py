@@ -208,6 +208,7 @@ class ServerBackend(AskingBackend):
             answered=visible_nodes(rights, gathered.answered),
             missing=visible_nodes(rights, gathered.missing),
             reports=visible_reports(rights, gathered.reports),
+            proxies=(),  # a token reads them with ProxyStatusCall
         )
 
     async def _status(self, _: StatusCall) -> StatusAnswer:

@@ -1,0 +1,77 @@
+"""/v1/mesh/proxies: all sidecars and gateways of a datacenter, with the age of their configuration. Not in Consul."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypedDict
+
+from agent.api.common.family import filtered_header
+from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
+from mesh.model.owners import Owner
+from mesh.proxy.sync_status import ProxySync
+
+
+class ProxyRow(TypedDict):
+    """A sidecar or gateway, and whether it has the current configuration."""
+
+    Node: str
+    ProxyId: str
+    Service: str
+    Kind: str
+    Owner: Owner
+    EnvoyVersions: tuple[str, ...]
+    State: str
+    AgeSeconds: float | None
+
+
+class StaleAgent(TypedDict):
+    """An agent that is alive in gossip, but gets no updates from the servers."""
+
+    Node: str
+    AgeSeconds: float
+
+
+class ProxyList(TypedDict):
+    """The proxies and the stale agents of a datacenter."""
+
+    Proxies: list[ProxyRow]
+    StaleAgents: list[StaleAgent]
+
+
+class ProxiesApi:
+    """The endpoint for the list. `ask` sends a call to the leader with the given ACL token."""
+
+    def __init__(self, ask: Callable[[str, ProxyStatusCall], Awaitable[ClusterProxies]]) -> None:
+        self._ask = ask
+
+    def routes(self) -> Sequence[Route]:
+        return (
+            Route(
+                "GET",
+                "/v1/mesh/proxies",
+                self._list,
+                query=("dc", "unsynced"),
+                summary="List all sidecars and gateways with the age of their configuration, and the stale agents",
+                answer=ProxyList,
+            ),
+        )
+
+    async def _list(self, request: ApiRequest) -> ApiResponse:
+        found = await self._ask(request.token, ProxyStatusCall(only_unsynced=request.params.flag("unsynced")))
+        shape: ProxyList = {
+            "Proxies": [_row(one.node, proxy) for one in found.nodes for proxy in one.proxies],
+            "StaleAgents": [{"Node": node, "AgeSeconds": round(age, 1)} for node, age in found.stale_agents.items()],
+        }
+        return json_response(shape, headers=filtered_header(request, is_filtered=found.is_filtered))
+
+
+def _row(node: str, proxy: ProxySync) -> ProxyRow:
+    return {
+        "Node": node,
+        "ProxyId": proxy.proxy_id,
+        "Service": proxy.service,
+        "Kind": proxy.kind,
+        "Owner": "external" if proxy.is_external else "worker",
+        "EnvoyVersions": proxy.envoy_versions,
+        "State": proxy.state,
+        "AgeSeconds": None if proxy.age_s is None else round(proxy.age_s, 1),
+    }

@@ -1,0 +1,20 @@
+"""The RPC call that lists a datacenter's proxies with the age of their configuration."""
+
+import msgspec
+
+from agent.rpc.call import LeaderCall
+from mesh.proxy.sync_status import NodeProxies
+
+
+class ClusterProxies(msgspec.Struct, frozen=True):
+    """The proxies by node, and the age in seconds of each live agent that gets no updates."""
+
+    nodes: tuple[NodeProxies, ...]
+    stale_agents: dict[str, float]
+    is_filtered: bool = False
+
+
+class ProxyStatusCall(LeaderCall[ClusterProxies], frozen=True, tag="proxy_status"):
+    """A request for all proxies, or only for those that are not known to be synced."""
+
+    only_unsynced: bool = False

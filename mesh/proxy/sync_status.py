@@ -1,0 +1,63 @@
+"""Whether each proxy has the current configuration, as its agent reports it and as the servers see it."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from mesh.model.catalog import Service
+from mesh.model.owners import registered_owner
+
+SyncState = Literal["synced", "pending", "rejected", "disconnected", "denied"]
+"""The state of a proxy relative to its own agent."""
+
+SYNCED: Final = "synced"
+STALE: Final = "stale"  # the agent is alive, but gets no updates
+AGENT_DOWN: Final = "agent down"
+UNKNOWN: Final = "unknown"  # the agent gets updates or cannot be tracked, and did not report its proxies
+
+
+class ProxySync(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of one sidecar or gateway, and the seconds since its configuration was known to be current.
+
+    `state` is a string, so that a later release can add values. `age_s` is None if nothing is known.
+    """
+
+    proxy_id: str
+    service: str
+    kind: str
+    state: str
+    age_s: float | None = None
+    is_external: bool = False
+    envoy_versions: tuple[str, ...] = ()
+
+
+class NodeProxies(msgspec.Struct, frozen=True):
+    """The proxies of one node."""
+
+    node: str
+    proxies: tuple[ProxySync, ...]
+
+
+def service_of(proxy: Service) -> str:
+    """Return the name of a sidecar's service, or a gateway's own."""
+    return (proxy.proxy and proxy.proxy.destination_service_name) or proxy.service
+
+
+def unreported(registered: Iterable[Service]) -> Iterator[ProxySync]:
+    """Yield what the catalog shows of the proxies of an agent that sent no report."""
+    for one in registered:
+        if one.kind:
+            is_external = registered_owner(one) == "external"
+            yield ProxySync(one.service_id, service_of(one), one.kind, UNKNOWN, is_external=is_external)
+
+
+def with_agent(proxy: ProxySync, agent_state: str, agent_age_s: float | None) -> ProxySync:
+    """Return a proxy's state relative to the servers, since a proxy is never more current than its agent.
+
+    `agent_state` is STALE, AGENT_DOWN, or "" for an agent without a known fault.
+    """
+    ages = [age_s for age_s in (proxy.age_s, agent_age_s) if age_s is not None]
+    state = agent_state if agent_state and proxy.state in (SYNCED, UNKNOWN) else proxy.state
+    return replace(proxy, state=state, age_s=max(ages, default=None))
