@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from agent.api.metrics_port import metrics_server
 from agent.api.middleware.audit_log import AuditLog
 from agent.api.probes import Probes, Running
 from agent.api.routes import Api
@@ -23,6 +24,7 @@ from agent.dns.server import DnsServer
 from agent.dns.setup import dns_resolver, dns_servers
 from agent.gossip.join import Joining, lan_joining, wan_joining
 from agent.gossip.user_events import UserEvents
+from agent.host.gauges import HostGauges, listener_certificates
 from agent.host.grpc_ports import GrpcPorts
 from agent.host.host import Host, keep_running, own_node
 from agent.host.remote_exec import RemoteExecutor
@@ -44,7 +46,7 @@ from agent.system.process import (
 )
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, VERSION, BuildInfo
-from agent.telemetry.metrics import Metrics
+from agent.telemetry.metrics import MergedMetrics, Metrics
 from agent.telemetry.names import MetricNames
 from agent.telemetry.senders import MetricSender
 from agent.ui.pages import Pages
@@ -184,6 +186,8 @@ class Agent:
         self._dns: tuple[DnsServer, ...] = ()
         self._http: HttpServer
         self._grpc: GrpcPorts
+        self._gauges: HostGauges
+        self._metrics_port: HttpServer
         self._read_cache: ReadCache
         self._watches: WatchHandlers
         self._remote_exec: RemoteExecutor
@@ -234,6 +238,10 @@ class Agent:
         self._http = HttpServer(routes, listens(config), settings, self._runtime, metrics=self.metrics)
         self._dns = dns_servers(config, self._dns_resolver(config), self.metrics)
         self._grpc = GrpcPorts(config, host, self._cluster.open_requests, self._cluster.grpc_tls_port)
+        self._gauges = HostGauges(self.metrics, host, self._cluster.port, self._cluster.time.unix_time_s)
+        self._gauges.listeners = listener_certificates(config)
+        merged = MergedMetrics(self.metrics, host.workers.stats)
+        self._metrics_port = metrics_server(config, self._runtime, self._cluster.judge, merged, host.workers.examples)
         try:
             with ExitStack() as listening:
                 if audit is not None:
@@ -243,6 +251,8 @@ class Agent:
                 try:
                     await self._http.listen()
                     listening.callback(self._http.close)
+                    await self._metrics_port.listen()
+                    listening.callback(self._metrics_port.close)
                     for dns in self._dns:
                         dns.listen()
                         listening.callback(dns.close)
@@ -284,6 +294,7 @@ class Agent:
             http = self._http
             nursery.start_soon(http.run)
             nursery.start_soon(self._grpc.run)
+            nursery.start_soon(self._metrics_port.run)
             for dns in self._dns:
                 nursery.start_soon(dns.run)
             self._print_banner()
@@ -429,6 +440,7 @@ class Agent:
             await self._host.reload(new)  # the last step that can fail
             self._http.reload(self._http_settings(new), tls)
             self._grpc.reload(grpc_tls)
+            self._gauges.listeners = await trio.to_thread.run_sync(listener_certificates, new)
             for dns in self._dns:
                 dns.reload(resolver)
             self._cluster.reload(new.limits)

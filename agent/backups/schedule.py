@@ -58,6 +58,7 @@ class ScheduledBackups:
         self.status = BackupStatus(str(folder.path), schedule.interval_s, schedule.retain)
         started_s = unix_time_s()
         metrics.gauge("mesh.backup.age", lambda: unix_time_s() - (self.status.succeeded_at_s or started_s))
+        metrics.gauge("mesh.backup.interval", lambda: schedule.interval_s)
         metrics.count("mesh.backup.failures", 0)
 
     async def run(self) -> None:

@@ -121,8 +121,10 @@ class AgentCertificate:
         rng: random.Random,
         gossip_keys: Callable[[], Sequence[bytes]],
         tell: Callable[[], None],
+        on_failure: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the task. `tell` is a callback that is called whenever the agent has obtained a certificate."""
+        """Create the task. `tell` is called whenever the agent obtains a certificate, and `on_failure` if it cannot."""
+        self._on_failure = on_failure
         self._port = port
         self._source = source
         self._saved = saved
@@ -158,6 +160,8 @@ class AgentCertificate:
                 failures = 0
             except MeshError as error:
                 failures += 1
+                if self._needs_certificate():
+                    self._on_failure()
                 level = logging.ERROR if isinstance(error, Refused) and failures in (1, 10) else logging.DEBUG
                 _LOG.log(level, "this agent has no valid certificate for the cluster: %s", error)
                 await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))

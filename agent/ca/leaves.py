@@ -144,6 +144,7 @@ class LeafManager:
         self._entries: dict[LeafKey, _Entry] = {}
         self._subscribers = Subscribers[[str, Leaf]]()
         self._root_subscribers = Subscribers[[CaRoots]]()
+        self.failures = Subscribers[[]]()  # notified when a leaf that a proxy uses is not issued
         self._roots = CaRoots()
         self._roots_index = 0
         self._roots_known = trio.Event()
@@ -178,6 +179,10 @@ class LeafManager:
             if one.holders and one.leaf is not None:
                 ends[one.service] = min(one.leaf.issued.valid_before_s, ends.get(one.service, math.inf))
         return ends
+
+    def held(self) -> list[tuple[str, IssuedLeaf]]:
+        """Return each certificate that a call of `hold` keeps renewed, with its service."""
+        return [(one.service, one.leaf.issued) for one in self._entries.values() if one.holders and one.leaf]
 
     def refusal(self, service: str, declaration: Declaration | None = None) -> MeshError | None:
         """Return the error with which the service's certificate request was rejected, such as an ACL denial.
@@ -530,6 +535,8 @@ class LeafManager:
 
     def _failed(self, entry: _Entry, error: MeshError) -> None:
         entry.failures += 1
+        if entry.holders:
+            self.failures.tell()
         if isinstance(error, LimitExceeded):
             window_s = min(SHED_RETRY_S_MAX, 2.0**entry.failures)
             pause_s = self._rng.uniform(0.0, window_s)

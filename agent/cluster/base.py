@@ -159,6 +159,7 @@ class Cluster:
 
     def _certificate(self, source: TrustSource) -> AgentCertificate:
         config = self._config
+        self._metrics.count("mesh.certificate.renewal_failures", 0, kind="agent")
         return AgentCertificate(
             self.port,
             source,
@@ -171,6 +172,7 @@ class Cluster:
             rng=self._runtime.random_source("agent-certificate"),
             gossip_keys=self.gossip_keys,
             tell=lambda: self.gossip.set_tags({**self.gossip.local_member().tags, **self._tls_tags()}),
+            on_failure=lambda: self._metrics.count("mesh.certificate.renewal_failures", kind="agent"),
         )
 
     def reload_certificate(self, files: RpcTls) -> None:

@@ -3,7 +3,7 @@
 import gc
 import math
 import resource
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 
 import trio
@@ -12,8 +12,12 @@ from agent.gossip.servers import SERVER_ROLE
 from agent.raft.driver import RaftDriver
 from agent.system.version import CONSUL_API_VERSION
 from agent.telemetry import Metrics
+from agent.telemetry.metrics import Reading
+from mesh.gateways.acme.orders import ORDER, order_in
 from mesh.gossip.members import Member
 from mesh.model.catalog import SIDECAR_KIND
+from mesh.model.config_entry import RESOURCE
+from mesh.resources.document import document_of
 from mesh.state.store import Store
 
 CONTACT_INTERVAL_S = 1.0
@@ -49,7 +53,7 @@ def add_state_gauges(
     is_leader: Callable[[], bool],
     unix_time_s: Callable[[], float],
 ) -> None:
-    """Register gauges for the size of the state store, leadership and root CA expiry."""
+    """Register gauges for the size of the state store, leadership, root CA expiry and ACME orders."""
 
     def expiry_s() -> float:
         root = store.signing_root()
@@ -70,6 +74,15 @@ def add_state_gauges(
         kind=SIDECAR_KIND,
     )
     metrics.gauge("consul.mesh.active_root_ca.expiry", expiry_s, datacenter=datacenter)
+    metrics.labelled_gauge("mesh.acme.order_failures", partial(_order_failures, store))
+
+
+def _order_failures(store: Store) -> Iterator[Reading]:
+    """Yield the failures of each ACME order since its last success. Retries can be a day apart, hence no counter."""
+    for entry in store.config.of_kind(RESOURCE):
+        if entry.name.startswith(f"{ORDER}/"):
+            order = order_in(document_of(entry))
+            yield {"secret": entry.name.removeprefix(f"{ORDER}/")}, order.failures + order.errors
 
 
 def add_rpc_gauges(metrics: Metrics, *, server: Mapping[str, int], raft: Mapping[str, int]) -> None:
@@ -96,5 +109,8 @@ def _total(counters: Mapping[str, int], name: str) -> float:
 
 
 def _resident_bytes() -> float:
-    with open("/proc/self/statm", "rb") as file:
-        return int(file.read().split()[1]) * _PAGE_BYTES
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            return int(file.read().split()[1]) * _PAGE_BYTES
+    except OSError:  # no file descriptor is free, which the other metrics must still report
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024

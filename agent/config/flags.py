@@ -76,6 +76,7 @@ FLAGS: tuple[Flag, ...] = (
         "disable_host_node_id",
         "Accepted for compatibility; node IDs are never derived from the host.",
     ),
+    Flag("metrics-port", "ports.metrics", "Port for Prometheus metrics over plain HTTP (default: disabled)."),
     Flag("probe-port", "ports.probe", "Port for health probes over plain HTTP (default: disabled)."),
     Flag("protocol", "protocol", "No effect: agents negotiate the protocol version."),
     Flag("raft-protocol", "raft_protocol", "Raft protocol version; must be 3."),

@@ -83,6 +83,9 @@ KEYS: dict[str, Key] = {
         "addresses.http",
     ),
     "addresses.https": Key("addresses", "Bind addresses for HTTPS (default: `client_addr`).", "addresses.https"),
+    "addresses.metrics": Key(
+        "addresses", "Bind addresses for `ports.metrics` (default: as for `addresses.probe`).", "addresses.metrics"
+    ),
     "addresses.probe": Key(
         "addresses",
         "Bind addresses for health probes (default: all, or `bind_addr` if that is a loopback address).",
@@ -396,6 +399,7 @@ KEYS: dict[str, Key] = {
     ),
     "ports.http": _port("http", help="HTTP API port; -1 disables it."),
     "ports.https": _port("https", help="HTTPS API port; -1 disables it."),
+    "ports.metrics": _port("metrics", help="Port for [Prometheus](../how-to/metrics.md#prometheus); -1 disables it."),
     "ports.probe": _port("probe", help="Port for [health probes](../how-to/containers.md) (HTTP); -1 disables it."),
     "ports.serf_lan": _port("serf_lan", low=1, help="LAN gossip port (UDP and TCP)."),
     "ports.serf_wan": _port("serf_wan", help="WAN gossip port, used between datacenters; -1 disables it."),
@@ -491,6 +495,9 @@ KEYS: dict[str, Key] = {
         "texts", "Servers in other datacenters to join at start; failing to join is fatal.", "start_join_wan"
     ),
     "syslog_facility": Key("text", "Syslog facility: `LOCAL0` to `LOCAL7`, `DAEMON`, `USER` ...", "syslog_facility"),
+    "telemetry.anonymous_metrics": Key(
+        "boolean", "Serve `ports.metrics` without an ACL token, even if ACLs are on.", "telemetry.anonymous_metrics"
+    ),
     "telemetry.disable_hostname": Key(
         "boolean",
         "Omit the host name from gauge names.",

@@ -29,7 +29,7 @@ DEV_GRPC_PORT = 8502  # as in Consul
 PEERING_PORT = 8503  # as in Consul
 ROOT_CHANGE_SPREAD_S = 30.0  # as in Consul
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
-Listener = Literal["dns", "http", "https", "grpc", "grpc_tls", "probe"]
+Listener = Literal["dns", "http", "https", "grpc", "grpc_tls", "probe", "metrics"]
 
 
 class Ports(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +40,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     https: int = PORT_OFF
     grpc: int = PORT_OFF
     probe: int = PORT_OFF
+    metrics: int = PORT_OFF
     grpc_tls: int = PEERING_PORT  # open only with a certificate for xDS, or on the servers of a cluster with a peering
     serf_lan: int = 8301
     serf_wan: int = 8302
@@ -59,6 +60,7 @@ class Addresses(msgspec.Struct, frozen=True, kw_only=True):
     grpc: tuple[str, ...] = ()
     grpc_tls: tuple[str, ...] = ()  # for xDS; peering uses `bind_address`
     probe: tuple[str, ...] = ()  # empty: `AgentConfig.public_address`
+    metrics: tuple[str, ...] = ()  # the same
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -173,6 +175,7 @@ class Telemetry(msgspec.Struct, frozen=True, kw_only=True):
     dogstatsd_address: str = ""  # also `unix:///path`
     dogstatsd_tags: tuple[str, ...] = ()
     prometheus_retention_time_s: float = 0.0  # 0: the Prometheus form of /v1/agent/metrics is off
+    anonymous_metrics: bool = False  # `ports.metrics` needs no ACL token
 
 
 class RawDefinition(msgspec.Struct, frozen=True, kw_only=True):
@@ -319,7 +322,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def public_address(self) -> str:
-        """The default bind address of sidecars and of the health probe listener.
+        """The default bind address of sidecars, and of the listeners for health probes and metrics.
 
         It is `bind_address` if that is a loopback address. Otherwise it is 0.0.0.0, or :: if `bind_address` is IPv6.
         """
@@ -329,7 +332,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     def client_binds(self, listener: Listener) -> tuple[tuple[str, int], ...]:
         """Return the (address, port) pairs that a client listener binds, or () if it is disabled."""
         port: int = getattr(self.ports, listener)
-        otherwise = (self.public_address,) if listener == "probe" else self.client_addresses
+        otherwise = (self.public_address,) if listener in ("probe", "metrics") else self.client_addresses
         addresses: tuple[str, ...] = getattr(self.addresses, listener) or otherwise
         is_off = port == PORT_OFF or (listener == "grpc_tls" and not self.tls_grpc.cert_file)
         return () if is_off else tuple((address, port) for address in addresses)

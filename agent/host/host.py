@@ -85,7 +85,7 @@ def _agent_ports(config: AgentConfig) -> list[int]:
     ports = config.ports
     of_servers = (ports.server, ports.serf_wan) if config.server else ()
     of_xds = (ports.grpc, ports.grpc_tls) if config.client_binds("grpc_tls") else (ports.grpc,)
-    of_all = (ports.http, ports.https, ports.dns, ports.probe, ports.serf_lan, *of_xds)
+    of_all = (ports.http, ports.https, ports.dns, ports.probe, ports.metrics, ports.serf_lan, *of_xds)
     return [port for port in (*of_all, *of_servers) if port > 0]
 
 

@@ -241,11 +241,11 @@ class Metrics:
     def _rows(self, aggregates: Mapping[MetricKey, _Aggregate]) -> list[MetricRow]:
         return [aggregates[key].row(name, key[1]) for key in sorted(aggregates) if (name := self.names.shown(key[0]))]
 
-    def prometheus_text(self) -> str:
+    def prometheus_text(self, *, with_hostname: bool = True) -> str:
         """Return all metrics since startup in Prometheus text format 0.0.4."""
         families: dict[tuple[str, str], list[str]] = {}
         for (name, labels), value in self.gauges():
-            family = _family(self.names.shown(name, is_gauge=True))
+            family = _family(self.names.shown(name, is_gauge=with_hostname))
             if family:
                 families.setdefault((family, "gauge"), []).append(f"{family}{_text(labels)} {_number(value)}")
         for (name, labels), total in self._totals.items():
@@ -287,9 +287,9 @@ class MergedMetrics:
         """Return the response body of /v1/agent/metrics in Consul's JSON format, which omits the workers' metrics."""
         return self._metrics.json_form()
 
-    async def exposition(self) -> str:
+    async def exposition(self, *, with_hostname: bool = True) -> str:
         """Return the agent's and the workers' metrics as Prometheus text."""
-        text = self._metrics.prometheus_text()
+        text = self._metrics.prometheus_text(with_hostname=with_hostname)
         try:
             return text + await self._worker_text()
         except MeshError:

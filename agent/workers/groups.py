@@ -38,6 +38,7 @@ class HostWorkers:
     ) -> None:
         self._data_dir = data_dir
         self._metrics = WorkerMetrics()
+        self.restarts = self._metrics.restarts
         self._supervisor = partial(
             WorkerSupervisor,
             runtime=runtime,

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import trio
 
+from agent.system.subscribers import Subscribers
 from agent.workers.place import Worker
 from agent.workers.statistics import WorkerStatistics
 from mesh.errors import Unreachable
@@ -13,6 +14,7 @@ class WorkerMetrics:
     """The sum of the workers' metrics, including the final counters of workers that have exited."""
 
     def __init__(self) -> None:
+        self.restarts = Subscribers[[]]()  # notified when a worker is lost or fails to start, but not for a replacement
         self._statistics = WorkerStatistics()
         self._counting = trio.Lock()  # only one thread may use `_statistics` at a time
 

@@ -312,6 +312,7 @@ class WorkerSupervisor:
                 self._sockets.close_place(place.number)
             pause_s = backoff_s(failures, rng=self._rng, first_s=RESTART_S_MIN, last_s=RESTART_S_MAX)
             if not self._stopping:
+                self._metrics.restarts.tell()
                 _LOG.warning(
                     "proxy worker %d of %d is down; reconnecting or restarting in %.1f s",
                     place.number + 1,

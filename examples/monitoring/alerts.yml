@@ -41,6 +41,16 @@ groups:
         annotations:
           summary: 'Requests cannot be sent to {{ $labels.consul_destination_service }}'
           description: 'It has no healthy instance, or a circuit breaker is open. Run `mesh check`.'
+      # TCP services have no status codes, so they are not part of the error rates either.
+      - alert: ServiceConnectionsFail
+        expr: >
+          sum by (consul_destination_service) (rate(mesh_target_tcp_failures_total{consul_destination_service!=""}[5m]))
+          / sum by (consul_destination_service) (rate(mesh_target_tcp_connections_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of the TCP connections to {{ $labels.consul_destination_service }} fail'
+          description: '`mesh edges {{ $labels.consul_destination_service }}` shows the affected callers.'
 
   - name: mesh-cluster
     rules:
@@ -76,3 +86,91 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The root certificate of the CA expires in {{ $value | humanizeDuration }}'
+      - alert: ClockOffset
+        expr: abs(mesh_clock_offset_seconds) >= 30
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The clock of {{ $labels.node }} is wrong by {{ $value | humanizeDuration }}'
+          description: 'It differs from the time of the cluster. Check NTP on that host.'
+      - alert: BackupOverdue
+        expr: min by (datacenter) (mesh_backup_age) > 2 * max by (datacenter) (mesh_backup_interval)
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The newest backup of {{ $labels.datacenter }} is {{ $value | humanizeDuration }} old'
+          description: 'Run `mesh check` for the reason.'
+
+  - name: mesh-updates
+    rules:
+      # The leader reports this, so it also fires for a host that Prometheus cannot reach.
+      - alert: AgentStale
+        expr: >
+          max by (datacenter, agent) (mesh_stale_agent_age_seconds and on (instance) consul_server_isLeader == 1) > 120
+        labels: {severity: page}
+        annotations:
+          summary: 'The agent on {{ $labels.agent }} has had no updates for {{ $value | humanizeDuration }}'
+          description: 'Its proxies miss changes, even a deny. Check that it can reach port 8300 of the servers.'
+      # The agent reports this itself, so it also fires for a host that gossip has declared failed.
+      - alert: AgentDisconnected
+        expr: mesh_subscriptions_current == 0 and on (datacenter) consul_server_isLeader == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The agent on {{ $labels.node }} has no stream of updates from the servers'
+          description: 'Run `mesh check` on that host.'
+      - alert: ProxyStale
+        expr: max by (datacenter, node, proxy) (mesh_stale_proxy_age_seconds) > 300
+        labels: {severity: page}
+        annotations:
+          summary: 'The proxy {{ $labels.proxy }} on {{ $labels.node }} has been out of date for {{ $value | humanizeDuration }}'
+          description: 'Run `mesh proxy-status -unsynced`.'
+
+  - name: mesh-certificates
+    rules:
+      # A service's certificate is renewed before 90 % of its lifetime has passed.
+      - alert: ServiceCertificateExpires
+        expr: mesh_certificate_expiry_seconds{kind="service"} < 0.08 * mesh_certificate_lifetime_seconds
+        labels: {severity: page}
+        annotations:
+          summary: 'The certificate of {{ $labels.name }} on {{ $labels.node }} expires in {{ $value | humanizeDuration }}'
+          description: 'Its mTLS connections will fail. Run `mesh check` on that host.'
+      # The share of the lifetime excludes short-lived certificates that are renewed on time.
+      - alert: CertificateExpires
+        expr: >
+          min by (datacenter, kind, name) (
+            mesh_certificate_expiry_seconds{kind!="service"} < 30 * 86400 < 0.25 * mesh_certificate_lifetime_seconds
+          )
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The {{ $labels.kind }} certificate {{ $labels.name }} expires in {{ $value | humanizeDuration }}'
+      - alert: CertificateRenewalFails
+        expr: increase(mesh_certificate_renewal_failures[10m]) > 0
+        for: 20m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ $labels.node }} cannot obtain {{ $labels.kind }} certificates'
+          description: 'Run `mesh check` on that host.'
+      - alert: AcmeOrderFails
+        expr: max by (datacenter, secret) (mesh_acme_order_failures) > 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The ACME order for the Secret {{ $labels.secret }} fails'
+          description: 'Run `mesh get certificate` for the reason.'
+
+  - name: mesh-hosts
+    rules:
+      - alert: OpenFilesHigh
+        expr: mesh_open_files / mesh_open_files_limit > 0.8
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: 'The {{ $labels.process }} on {{ $labels.node }} uses {{ $value | humanizePercentage }} of its file descriptors'
+          description: 'At the limit, it accepts no connections. Raise LimitNOFILE, or find the client that holds them.'
+      - alert: WorkerRestarts
+        expr: increase(mesh_worker_restarts[15m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: 'A proxy worker on {{ $labels.node }} was restarted'
+          description: "Its connections broke. The agent's log and worker.log have the reason."

@@ -8,20 +8,17 @@ rule_files:
 
 scrape_configs:
   - job_name: mesh
-    metrics_path: /v1/agent/metrics
-    params:
-      format: [prometheus]
-    # With ACLs, set a token with agent:read, node:read and service:read, here and in `token` below.
+    # With ACLs, set a token with agent:read.
     # authorization:
     #   credentials_file: /etc/prometheus/mesh-token
     consul_sd_configs:
       - server: 127.0.0.1:8500
-        # token: ...
+        # token: ...  # with ACLs: node:read and service:read
     relabel_configs:
       # Merge a host's services into one target: its agent exports the metrics of all local sidecars.
       - source_labels: [__meta_consul_address]
         target_label: __address__
-        replacement: $1:8500
+        replacement: $1:8506  # ports.metrics
       - source_labels: [__meta_consul_node]
         target_label: node
       - source_labels: [__meta_consul_dc]

@@ -148,6 +148,14 @@ def validity_s(chain_pem: str) -> tuple[float, float]:
     return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
 
 
+def validities_s(text: str) -> tuple[tuple[float, float], ...]:
+    """Return the same for each certificate in the text, or nothing if one is malformed."""
+    try:
+        return tuple(map(validity_s, _blocks(text, "CERTIFICATE")))
+    except (ConfigError, ValueError):
+        return ()
+
+
 def validity_problem(chain_pem: str, now_s: float) -> str:
     """Return why the first certificate is not valid at the Unix time `now_s`, or "" if it is."""
     start_s, end_s = validity_s(chain_pem)

@@ -109,7 +109,7 @@ def _expressions() -> list[str]:
 
 @pytest.mark.skipif(not _PROMETHEUS.exists(), reason="needs `.ci/install prometheus`")
 def test_prometheus_finds_every_agent_and_the_dashboard_has_what_it_shows(tmp_path: Path) -> None:
-    settings = {"telemetry": {"prometheus_retention_time": "1m", "disable_hostname": True}}
+    settings = {"ports": {"metrics": 8506}}
     with socket.create_server(("127.0.0.1", 0)) as collector:  # it takes spans, and says nothing
         environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.getsockname()[1]}"}
         with (

@@ -49,6 +49,13 @@ class Gossip(Protocol):
     def statistics(self) -> dict[str, str]: ...
 
 
+def prometheus_response(request: ApiRequest, text: str, examples: Callable[[], Mapping[str, Example]]) -> ApiResponse:
+    """Return Prometheus text, converted to OpenMetrics with exemplars if the request accepts that."""
+    if OPENMETRICS in request.headers.get("accept", ""):
+        return ApiResponse(200, as_openmetrics(text, examples()).encode(), CONTENT_TYPE)
+    return ApiResponse(200, text.encode(), _PROMETHEUS_TYPE)
+
+
 class MetricsView(Protocol):
     """The interface that returns the agent's metrics as JSON or in Prometheus format. `MergedMetrics` implements it."""
 
@@ -321,10 +328,7 @@ class AgentApi:
         if self._config.telemetry.prometheus_retention_time_s <= 0:
             reason = "Prometheus is not enabled since its retention time is not positive"
             return ApiResponse(200, b"", _PROMETHEUS_TYPE, (("X-Consul-Reason", reason),))
-        text = await self._metrics.exposition()
-        if OPENMETRICS in request.headers.get("accept", ""):
-            return ApiResponse(200, as_openmetrics(text, self._examples()).encode(), CONTENT_TYPE)
-        return ApiResponse(200, text.encode(), _PROMETHEUS_TYPE)
+        return prometheus_response(request, await self._metrics.exposition(), self._examples)
 
     # -- members
 

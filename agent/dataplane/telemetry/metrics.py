@@ -303,6 +303,9 @@ class TargetMetrics:
         yield "envoy_cluster_upstream_rq_pending_active", labels, self.pending
         yield "envoy_cluster_upstream_rq_retry", labels, self.retries
         yield "mesh_target_unserved_total", labels, self.unserved
+        if self.relays:
+            yield "mesh_target_tcp_connections_total", labels, self.relays
+            yield "mesh_target_tcp_failures_total", labels, self.relays_failed
         yield "envoy_cluster_upstream_cx_destroy_with_active_rq", labels, self.resets
         yield "envoy_cluster_membership_healthy", labels, self.healthy
         yield "envoy_cluster_membership_total", labels, self.total
