@@ -42,10 +42,21 @@ groups:
           summary: 'Requests cannot be sent to {{ $labels.consul_destination_service }}'
           description: 'It has no healthy instance, or a circuit breaker is open. Run `mesh check`.'
       # TCP services have no status codes, so they are not part of the error rates either.
-      - alert: ServiceConnectionsFail
+      # A caller's sidecar counts the connections that reach no sidecar, and that sidecar those that its application refuses.
+      - record: service:tcp_failed:ratio_rate5m
         expr: >
           sum by (consul_destination_service) (rate(mesh_target_tcp_failures_total{consul_destination_service!=""}[5m]))
-          / sum by (consul_destination_service) (rate(mesh_target_tcp_connections_total[5m])) > 0.05
+          / sum by (consul_destination_service) (rate(mesh_target_tcp_connections_total[5m]))
+      - record: application:tcp_failed:ratio_rate5m
+        expr: >
+          label_replace(
+            sum by (local_cluster) (rate(mesh_target_tcp_failures_total{envoy_cluster_name="local_app"}[5m]))
+            / sum by (local_cluster) (rate(mesh_target_tcp_connections_total{envoy_cluster_name="local_app"}[5m])),
+            "consul_destination_service", "$1", "local_cluster", "(.*)"
+          )
+      - alert: ServiceConnectionsFail
+        expr: >
+          max by (consul_destination_service) (service:tcp_failed:ratio_rate5m > 0.05 or application:tcp_failed:ratio_rate5m > 0.05)
         for: 5m
         labels: {severity: page}
         annotations:

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import yaml
+
 from agent.dataplane.telemetry.exposition import is_gauge
 from mesh.proxy.access_log.flags import LONG_FORMS
 
@@ -72,3 +74,14 @@ def test_the_documented_response_flags_are_those_that_sidecars_set():
     words = {word for tree in trees for node in ast.walk(tree) for word in text_of(node).split(",")}
     page = (ROOT / "docs/reference/response-flags.md").read_text()
     assert set(re.findall(r"^\| `([A-Z]+)`", page, re.MULTILINE)) == words & LONG_FORMS.keys()
+
+
+def test_the_example_alerts_use_documented_metrics_and_are_documented_and_tested():
+    groups = yaml.safe_load((ROOT / "examples/monitoring/alerts.yml").read_text())["groups"]
+    rules = [rule for group in groups for rule in group["rules"]]
+    bare = re.sub(r'\{.*?\}|".*?"|\b(by|on) \(.*?\)', "", " ".join(rule["expr"] for rule in rules))
+    used = set(re.findall(r"\b(?:mesh|consul|envoy)_\w+", bare))
+    assert used - {name.replace(".", "_") for name in documented()} == set()
+    page, tests = ((ROOT / path).read_text() for path in ("docs/how-to/metrics.md", "tests/interop/alerts_test.yml"))
+    alerts = [rule["alert"] for rule in rules if "alert" in rule]
+    assert [one for one in alerts if f"`{one}`" not in page or f"alertname: {one}\n" not in tests] == []

@@ -191,6 +191,11 @@ def test_an_idle_stream_ends_when_its_token_is_deleted_or_loses_access(agent, me
         wait_for(agent, "idle", "synced")
         assert agent.request(method, f"/v1/acl/token/{token['AccessorID']}", b"{}")[0] == 200
         assert client.status().startswith(expected)
+    critical = "/v1/health/state/critical"
+    wait_until(lambda: b"envoy:idle-sidecar-proxy" in agent.get(critical))
+    with client_of(agent) as client:
+        client.subscribe("idle-sidecar-proxy", CLUSTER)
+        wait_until(lambda: b"envoy:idle-sidecar-proxy" not in (agent.get(critical) or b"envoy:idle-sidecar-proxy"))
 
 
 def test_several_envoys_for_one_proxy_are_served_reported_and_limited(agent):

@@ -75,6 +75,10 @@ def test_only_a_token_for_the_secret_obtains_its_key_and_nothing_else_shows_it(t
         (folder / "tls.key").write_text(SHOP.key_pem)
         for name in ("edge", "entry", "inline", "files"):
             mesh.wait(8443, gateway=name, **HTTPS)
+        wait_until(lambda: mesh.command("proxy-status").count(" synced ") == 4)
+        gauges = json.loads(mesh.agent.get("/v1/agent/metrics"))["Gauges"]
+        names = {one["Labels"]["name"] for one in gauges if one["Labels"].get("kind") == "proxy"}
+        assert {"Secret default/shop", "inline-certificate shop"} < names
 
         expired = CA.issue("shop.test", not_after_s=time.time() - 60)
         (tmp_path / "secret.json").write_text(secret(expired.chain_pem, expired.key_pem))

@@ -209,7 +209,7 @@ tests:
               summary: The ACME order for the Secret shop/tls fails
               description: Run `mesh get certificate` for the reason.
 
-  # host-1, dc2 and db have faults. The follower b has an old backup from when it led.
+  # host-1, dc2, db and queue have faults. The follower b has an old backup from when it led.
   - interval: 1m
     input_series:
       - series: 'mesh_clock_offset_seconds{node="host-1"}'
@@ -240,6 +240,10 @@ tests:
         values: 0+600x60
       - series: 'mesh_target_tcp_failures_total{consul_destination_service="db"}'
         values: 0x9 300+300x50
+      - series: 'mesh_target_tcp_connections_total{envoy_cluster_name="local_app", local_cluster="queue"}'
+        values: 0+600x60
+      - series: 'mesh_target_tcp_failures_total{envoy_cluster_name="local_app", local_cluster="queue"}'
+        values: 0x9 600+600x50
       - series: 'mesh_target_tcp_connections_total{consul_destination_service="cache"}'
         values: 0+600x60
       - series: 'mesh_target_tcp_failures_total{consul_destination_service="cache"}'
@@ -295,3 +299,42 @@ tests:
             exp_annotations:
               summary: 50% of the TCP connections to db fail
               description: '`mesh edges db` shows the affected callers.'
+          - exp_labels: {severity: page, consul_destination_service: queue}
+            exp_annotations:
+              summary: 100% of the TCP connections to queue fail
+              description: '`mesh edges queue` shows the affected callers.'
+
+  # One percent of the requests to api fail. The leader a reports an unhealthy server, and b has diverged.
+  - interval: 1m
+    input_series:
+      - series: 'envoy_cluster_upstream_rq_xx{consul_destination_service="api", envoy_response_code_class="2"}'
+        values: 0+5940x60
+      - series: 'envoy_cluster_upstream_rq_xx{consul_destination_service="api", envoy_response_code_class="5"}'
+        values: 0+60x60
+      - series: 'consul_server_isLeader{datacenter="dc1", instance="a"}'
+        values: 1x60
+      - series: 'consul_autopilot_healthy{datacenter="dc1", instance="a"}'
+        values: 0x60
+      - series: 'mesh_raft_divergences{datacenter="dc1", instance="b"}'
+        values: 1x60
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: ServiceFailsSlowly
+        exp_alerts:
+          - exp_labels: {severity: ticket, consul_destination_service: api}
+            exp_annotations:
+              summary: api has been failing 1% of its requests for hours
+      - eval_time: 30m
+        alertname: ServerUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: ticket, datacenter: dc1, instance: a}
+            exp_annotations:
+              summary: A server in dc1 is unhealthy
+              description: Run `mesh operator autopilot state` to see which server, and why.
+      - eval_time: 30m
+        alertname: ServersDiffer
+        exp_alerts:
+          - exp_labels: {severity: page, datacenter: dc1}
+            exp_annotations:
+              summary: The servers in dc1 have diverged
+              description: They computed different states from the same log. Replace the server that has stopped.

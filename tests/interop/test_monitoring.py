@@ -8,16 +8,16 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from tests.support.agents.meshed_cluster import TO_API, meshed
+from tests.support.agents.meshed_cluster import ECHO_PORT, TO_API, TO_ECHO, Meshed, meshed
 from tests.support.agents.processes import wait_until
 from tests.support.host.loopback import free_ports
 from tests.support.host.needs import needs
-from tests.support.peers.socket_peers import Load
+from tests.support.peers.socket_peers import Application, Load
 
 _HERE = Path(__file__).parent
 _MONITORING = _HERE.parents[1] / "examples" / "monitoring"
@@ -129,3 +129,21 @@ def test_prometheus_finds_every_agent_and_the_dashboard_has_what_it_shows(tmp_pa
             (series, *_) = server.ask("query_exemplars", query=bucket, **times)
             assert len(series["exemplars"][0]["labels"]["trace_id"]) == 32
             assert all(rule["health"] == "ok" for group in server.ask("rules")["groups"] for rule in group["rules"])
+            _faults_raise_alerts(world, server)
+
+
+def _faults_raise_alerts(world: Meshed, server: Prometheus) -> None:
+    def alerts() -> set[str]:
+        return {one["labels"]["alertname"] for one in server.ask("alerts")["alerts"]}
+
+    def connection_fails() -> bool:
+        with socket.create_connection((world.web.address, TO_ECHO), timeout=10) as connection, suppress(OSError):
+            connection.recv(1)
+        return "ServiceConnectionsFail" in alerts()
+
+    assert not alerts() & {"ServiceConnectionsFail", "WorkerRestarts", "CertificateExpires", "AgentStale"}
+    world.echo.stop()
+    wait_until(connection_fails, why=lambda: str(server.ask("query", query="mesh_target_tcp_failures_total")))
+    world.echo = Application(world.api_on[-1].address, ECHO_PORT, kind="tcp")
+    world.web.kill_workers()
+    wait_until(lambda: "WorkerRestarts" in alerts())

@@ -269,6 +269,19 @@ async def test_refusal_of_the_leader_reaches_the_caller(autojump_clock, backend,
         await manager.leaf("web")
 
 
+async def test_only_the_failures_of_a_held_leaf_are_reported(autojump_clock, backend, nursery):
+    manager = LeafManager(backend=backend, runtime=WallClock(NOW_S), datacenter="dc2", data_dir=None)
+    failed = trio.Event()
+    manager.failures.add(failed.set)
+    await nursery.start(manager.run)
+    with pytest.raises(Refused):
+        await manager.leaf("web")
+    assert not failed.is_set()
+    manager.hold("api")
+    with trio.fail_after(60):
+        await failed.wait()
+
+
 async def test_crowd_over_the_csr_limit_is_spread_and_all_get_a_leaf(autojump_clock, nursery):
     backend = StateBackend(WallClock(NOW_S), ca_config=CaConfig(settings={"CSRMaxPerSecond": 10}))
     await backend.authority.ensure_root()

@@ -2,11 +2,14 @@
 
 from agent.cluster.gauges import add_member_gauges, add_process_gauges, add_state_gauges
 from agent.telemetry import Metrics
+from mesh.gateways.acme.orders import Order, order_document
 from mesh.gossip.members import Member
 from mesh.model.catalog import Node, Service
-from mesh.model.command import COMMAND_CODEC, Register
+from mesh.model.command import COMMAND_CODEC, EntriesApply, Register
+from mesh.resources.document import entry_of
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
+from mesh.traffic.credentials import CredentialRef
 
 
 async def test_process_members_and_state_are_shown():
@@ -24,3 +27,12 @@ async def test_process_members_and_state_are_shown():
     assert shown["consul.runtime.num_goroutines"] >= 1
     assert (shown["consul.members.servers"], shown["consul.members.clients"]) == (1, 1)
     assert (shown["consul.state.nodes"], shown["consul.state.services"], shown["consul.server.isLeader"]) == (1, 1, 1)
+
+
+def test_an_acme_order_reports_its_failures_until_it_succeeds():
+    metrics, store = Metrics(lambda: 0.0), Store()
+    add_state_gauges(metrics, store, "dc1", is_leader=bool, unix_time_s=lambda: 0.0)
+    for index, (order, shown) in enumerate(((Order(failures=2, errors=1), 3), (Order(), 0)), start=1):
+        entry = entry_of(order_document(CredentialRef("Secret", "tls", "shop"), order))
+        Fsm(store).apply(index, COMMAND_CODEC.encode(EntriesApply((entry,))))
+        assert f'mesh_acme_order_failures{{secret="shop/tls"}} {shown}\n' in metrics.prometheus_text()

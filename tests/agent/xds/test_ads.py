@@ -18,9 +18,10 @@ from agent.acl.resolver import ServerResolver
 from agent.credentials.resolver import Surroundings
 from agent.credentials.store import Credentials
 from agent.definitions import service_definition
+from agent.host.proxy_monitor import CHECK_NAME, ProxyMonitor
 from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
-from agent.sidecars.external_proxies import ExternalProxies, ExternalProxy
+from agent.sidecars.external_proxies import DENIED, ExternalProxies, ExternalProxy
 from agent.state.guard import Judge
 from agent.state.open_requests import OpenRequests
 from agent.system.cluster_time import ClusterTime
@@ -30,10 +31,12 @@ from agent.xds.encoding import DeltaRequest, DeltaResponse
 from agent.xds.server import XdsServer
 from mesh.acl.usage import Usage
 from mesh.envoy.resources import CLUSTER, LISTENER, SECRET
+from mesh.errors import UnknownToken
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule, ServiceIdentity
 from mesh.model.catalog import Proxy
-from mesh.model.command import AclModeSet, AclSet
+from mesh.model.command import COMMAND_CODEC, AclDelete, AclModeSet, AclSet
 from mesh.proxy.sidecar_config import InboundListener, OriginatedTls, OutboundListener, TargetConfig, WorkerConfig
+from mesh.state.fsm import Fsm
 from mesh.traffic.credentials import Credential, CredentialRef
 from tests.support.agents.workers import Authority
 from tests.support.credentials.secrets import CHAIN, KEY_PEM
@@ -83,23 +86,36 @@ class Stream:
         return list(map(DeltaResponse.FromString, messages)), unquote(next(trailers, {}).get("grpc-message", ""))
 
 
+async def unknown_to_the_leader(_call):
+    raise UnknownToken
+
+
 class Agent:
     """The parts of an agent that the server needs. TOKEN has only the service identity `pay`."""
 
-    def __init__(self, nursery, folder):
+    def __init__(self, nursery, folder, data_dir=None):
         token = AclToken(accessor="pay", secret=TOKEN, grants=Grants(service_identities=(ServiceIdentity("pay"),)))
         policy = AclPolicy("all", "all", rules=(Rule("service", "", is_prefix=True, level="write"),))
         wide = AclToken(accessor="all", secret=WIDE_TOKEN, grants=Grants(policies=("all",)))
         store = store_with(AclModeSet(AclMode("deny", "deny")), AclSet(token), AclSet(policy), AclSet(wide))
-        judge = Judge(ServerResolver(store, "dc1", ClusterTime(float), None), Usage())
+        judge = Judge(ServerResolver(store, "dc1", ClusterTime(float), unknown_to_the_leader), Usage())
         self.state = LocalState("node-1", Runtime(seed=1), data_dir=None)
         self.external = ExternalProxies(ProxyOwners(self.state, None))
         surroundings = Surroundings(None, "node-1", self.state.token_of, lambda: [str(folder)], random.Random(1))
         self.credentials = Credentials(surroundings, float)
+        self.monitor = ProxyMonitor(self.state, self.external, lambda _proxy: None)
+        self._store, self._requests, self._data_dir, self._nursery = store, OpenRequests(judge), data_dir, nursery
+        self.start_server()
+        for run in (self.credentials.run, self.monitor.run, self._requests.run):
+            nursery.start_soon(run)
+
+    def start_server(self):
         traffic = ExternalTraffic(trio.current_time)
-        self._server = XdsServer(self.state, self.external, OpenRequests(judge), self.credentials, traffic, None)
-        self._nursery = nursery
-        nursery.start_soon(self.credentials.run)
+        self._server = XdsServer(self.state, self.external, self._requests, self.credentials, traffic, self._data_dir)
+
+    def revoke(self, accessor):
+        Fsm(self._store).apply(100, COMMAND_CODEC.encode(AclDelete("token", (accessor,))))
+        self._requests.acls_changed()
 
     async def register(self, owner="external", name="pay"):
         connect = {"SidecarService": {"Proxy": {"Config": {"owner": owner}}}}
@@ -235,3 +251,57 @@ async def test_the_event_loop_neither_renders_nor_encodes_a_listener(agent):
         sys.setprofile(former)
     assert len(response.resources) == 1
     assert on_loop & {"snapshot", "add_listener", "from_dict"} == {"snapshot"}
+
+
+async def served(agent, token=TOKEN):
+    """Return a stream that has received the proxy's configuration."""
+    stream = await agent.connect({"type_url": LISTENER}, token=token)
+    assert (await stream.receive())[0]
+    return stream
+
+
+async def failing_checks(agent):
+    await all_blocked()
+    return [(one.status, one.output) for one in agent.state.checks_of(PROXY_ID) if one.name == CHECK_NAME]
+
+
+async def test_a_proxy_is_critical_from_the_revocation_of_its_token_until_a_valid_one_connects(agent):
+    await agent.register()
+    agent.publish()
+    stream = await served(agent)
+    assert await failing_checks(agent) == []
+    agent.revoke("pay")
+    assert await stream.receive() == ([], "ACL not found")
+    assert await failing_checks(agent) == [("critical", f"{DENIED}: ACL not found")]
+    assert agent.external.problems(PROXY_ID) == (f"{DENIED}: ACL not found",)
+    assert [one.state for one in agent.monitor.reports()] == ["denied"]
+    await served(agent, WIDE_TOKEN)
+    await agent.exchange({"type_url": LISTENER})  # the old Envoy keeps trying
+    assert await failing_checks(agent) == []
+
+
+async def test_only_the_proxys_last_token_can_make_it_critical(agent):
+    await agent.register()
+    agent.publish()
+    await (await served(agent)).transport.aclose()
+    for token in ("guessed", ""):
+        _, error = await (await agent.connect({"type_url": LISTENER}, token=token)).receive()
+        assert error.startswith(("ACL not found", "Permission denied"))
+    assert await failing_checks(agent) == []
+    assert [one.state for one in agent.monitor.reports()] == ["disconnected"]
+
+
+async def test_a_token_that_is_revoked_while_the_agent_restarts_is_recognized(nursery, tmp_path):
+    former, agent = (Agent(nursery, tmp_path, data_dir=tmp_path) for _ in range(2))
+    await former.register()
+    former.publish()
+    await served(former)
+    await agent.register()
+    agent.publish()
+    agent.start_server()
+    agent.revoke("pay")
+    await agent.exchange({"type_url": LISTENER})
+    assert len(await failing_checks(agent)) == 1
+    await agent.register("worker")
+    agent.external.put(PROXY_ID, None)
+    assert await failing_checks(agent) == []
