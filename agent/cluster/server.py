@@ -185,13 +185,11 @@ class ServerCluster(Cluster):
         self._journal = JournalKeeper(
             self.store, self._reads, self.raft, self.leadership, self.servers, runtime.unix_time_s
         )
-        self.backend.answer(JournalCall, self._journal.answer)
         sessions = SessionKeeper(self.store, self.watches, self._writes.commit)
         self._duties = self._make_duties(sessions)
         self._remote_clusters = self._make_remote_clusters(registry)
         self.peering = self._make_peering()
         self._backups = self._make_backups()
-        self._proxy_statuses = ProxyStatuses(self, metrics)
         self._answer_calls(sessions)
         self.subscribe(self._duties.handle_event)
         self.subscribe(self._identity.handle_event)
@@ -379,14 +377,15 @@ class ServerCluster(Cluster):
             return ServerSettings(self.node_id, config.own_intention_policy)
 
         own = partial(own_report, config.node_name, self.leadership, self._backups, self.overload)
-        archives = self._backups.archives
+        archives, streams = self._backups.archives, self.subscriptions.stream_ages_s
         answer = self.backend.answer
+        answer(JournalCall, self._journal.answer)
         answer(RenewSessionCall, renew)
         answer(SignLeafCall, sign)
         answer(ConfigureCaCall, lambda call: duties.authority.configure(call.config))
         answer(PrivateKeyCall, KeyRequests(self.store, self.guard, config.datacenter).answer)
         answer(ArchiveCall, archives.answer, has=lambda call: call.archive_id in archives)
-        streams = self.subscriptions.stream_ages_s
+        self._proxy_statuses = ProxyStatuses(self, self._metrics)
         answer(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own, streams).answer)
         answer(OperatorCall, lambda call: self.voters.operate(call.action))
         answer(BootstrapCall, self._bootstrapper.answer)

@@ -51,12 +51,14 @@ SENT = [
             "signals": None,
             "tapped": None,
             "hold_s": 60.0,
+            "proxies": None,
             "forwarded": False,
         },
     ),
     (
         EdgesGatherCall(1.5),
-        {"type": "edges_gather", "since_s": 1.5, "towards": "", "signals": None, "tap": None, "forwarded": False},
+        {"type": "edges_gather", "since_s": 1.5, "towards": "", "signals": None, "tap": None}
+        | {"proxies": False, "forwarded": False},
     ),
     (
         OperatorCall(ListServers(stale=True)),
