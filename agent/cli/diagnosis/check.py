@@ -145,10 +145,10 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
     if own and connection_findings.has_subscriptions(own, members):
         yield from _of_subscriptions(queries)
     yield from _of_servers(queries)
-    yield from _of_updates(queries, own)
     yield from _of_remote_clusters(queries)
     yield from _of_replication(queries, members)
     yield from _of_access(queries, own)
+    yield from _of_updates(queries, own)  # after the servers' health, which may be the cause
     yield from queries.evaluate("access", "/v1/resources/analysis", tuple[Analyzed, ...], of_policies, "POST")
     look = partial(findings.of_roots, now=datetime.now(UTC))
     yield from queries.evaluate("certificates", "/v1/connect/ca/roots", findings.Roots, look)

@@ -1,7 +1,11 @@
 """Gauges under Consul's names."""
 
+import re
+
 from agent.cluster.gauges import add_member_gauges, add_process_gauges, add_state_gauges
+from agent.rpc.calls import JoinCall
 from agent.telemetry import Metrics
+from mesh.errors import Refused
 from mesh.gateways.acme.orders import Order, order_document
 from mesh.gossip.members import Member
 from mesh.model.catalog import Node, Service
@@ -10,6 +14,7 @@ from mesh.resources.document import entry_of
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from mesh.traffic.credentials import CredentialRef
+from tests.support.agents.clusters import until, world
 
 
 async def test_process_members_and_state_are_shown():
@@ -36,3 +41,13 @@ def test_an_acme_order_reports_its_failures_until_it_succeeds():
         entry = entry_of(order_document(CredentialRef("Secret", "tls", "shop"), order))
         Fsm(store).apply(index, COMMAND_CODEC.encode(EntriesApply((entry,))))
         assert f'mesh_acme_order_failures{{secret="shop/tls"}} {shown}\n' in metrics.prometheus_text()
+
+
+async def test_an_agent_counts_its_failures_to_obtain_a_certificate():
+    async def reject(_call):
+        raise Refused("not now")
+
+    async with world(expect=1) as cluster:
+        (await cluster.start_server("s1")).backend.answer(JoinCall, reject)
+        metrics = (await cluster.start_client("c1")).cluster._metrics
+        await until(lambda: re.search(r'renewal_failures\{kind="agent"\} [1-9]', metrics.prometheus_text()))
