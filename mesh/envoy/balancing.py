@@ -1,6 +1,8 @@
-"""A cluster's load balancer, outlier detection and circuit breakers."""
+"""A cluster's load balancer, outlier detection, health checks and circuit breakers."""
 
 from typing import Final
+
+from msgspec.structs import replace
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.proto import UINT32_MAX, duration
@@ -18,6 +20,7 @@ _SAME_IN_ENVOY: Final = (
     "failure_percentage_threshold", "failure_percentage_minimum_hosts", "failure_percentage_request_volume",
     "enforcing_failure_percentage", "enforcing_local_origin_success_rate", "enforcing_failure_percentage_local_origin",
 )  # fmt: skip
+CHECK_INTERVAL_S: Final = 10.0  # each check costs the remote sidecar a TLS handshake
 _RING_SIZE_MAX: Final = 1 << 23  # Envoy rejects a cluster with a larger one
 _OUTLIER_TIMES: Final = ("interval", "base_ejection_time", "max_ejection_time", "max_ejection_time_jitter")
 
@@ -26,8 +29,7 @@ _SUSPENSION: Final = OutlierDetection(
     enforcing_consecutive_5xx=0,
     split_external_local_origin_errors=True,
     consecutive_local_origin_failure=1,
-    interval_s=PENALTY_S_MIN,
-    base_ejection_time_s=PENALTY_S_MIN,
+    base_ejection_time_s=PENALTY_S_MAX / 4,  # it grows by this much, where a suspension doubles
     max_ejection_time_s=PENALTY_S_MAX,
     max_ejection_percent=99,  # Envoy has no last resort, so one endpoint stays
     enforcing_success_rate=0,
@@ -89,14 +91,38 @@ def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
         if policy is not None:
             instead = "its outlier detection decides when an unreachable endpoint is ejected"
             builder.approximate(f"failover after failed connections to {target.name}", instead)
-        policy = policy or _SUSPENSION
+        # Each sweep shortens the next ejection of an endpoint that is not ejected, even while a connection to it hangs.
+        policy = policy or replace(_SUSPENSION, interval_s=min(target.connect_timeout_s + PENALTY_S_MIN, PENALTY_S_MAX))
     if policy is None:
         return None
     if policy.error_statuses:
         builder.approximate(f"the error statuses of outlier detection for {target.name}", "every 5xx is an error")
     times = {name: duration(getattr(policy, f"{name}_s")) for name in _OUTLIER_TIMES}
     times["max_ejection_time"] = duration(max(policy.max_ejection_time_s, policy.base_ejection_time_s))
-    return {**{name: getattr(policy, name) for name in _SAME_IN_ENVOY}, **times}
+    fields = {**{name: getattr(policy, name) for name in _SAME_IN_ENVOY}, **times}
+    # A handshake with a sidecar does not show that its application has recovered.
+    return {**fields, "successful_active_health_check_uneject_host": False} if target.spans_clusters else fields
+
+
+def health_checks(target: TargetConfig) -> Json:
+    """Return the cluster's fields for TLS handshakes with the remote endpoints that `load_assignment` selects.
+
+    Once an ejection ends, Envoy sends an endpoint all of its traffic until the first connection times out. A health
+    check takes the place of the built-in proxy's single trial request.
+    """
+    if not target.spans_clusters:
+        return {}
+    check = {
+        "tcp_health_check": {},
+        "timeout": duration(target.connect_timeout_s),
+        "interval": duration(CHECK_INTERVAL_S),
+        "no_traffic_interval": duration(CHECK_INTERVAL_S),
+        "unhealthy_interval": duration(PENALTY_S_MIN),
+        "interval_jitter_percent": 10,
+        "unhealthy_threshold": 1,
+        "healthy_threshold": 1,
+    }
+    return {"health_checks": [check], "ignore_health_on_host_removal": True}
 
 
 def _ejecting_like(probation: Probation) -> OutlierDetection:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from mesh.envoy.balancing import circuit_breakers, load_balancer, outlier_detection
+from mesh.envoy.balancing import circuit_breakers, health_checks, load_balancer, outlier_detection
 from mesh.envoy.builder import Builder
 from mesh.envoy.endpoints import IDENTITY_KEY, load_assignment
 from mesh.envoy.proto import ADS, duration, present, typed
@@ -157,7 +157,7 @@ def _discovery(builder: Builder, name: str, target: TargetConfig, config: Listen
     elif dynamic is not None:
         builder.approximate(f"resolving the hosts of {dynamic.host} for each call", "calls to them fail")
     inputs = assignment_inputs(target, endpoints, config.router.locality)
-    fields = load_balancer(builder, target)
+    fields = {**load_balancer(builder, target), **health_checks(target)}
     if _has_host_name(endpoints):
         kind = {"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED", "wait_for_warm_on_init": False}
         return {**fields, **kind, "load_assignment": load_assignment(name, *inputs)}
@@ -171,9 +171,9 @@ def _discovery(builder: Builder, name: str, target: TargetConfig, config: Listen
 
 def assignment_inputs(
     target: TargetConfig, endpoints: Sequence[EndpointConfig], locality: str
-) -> tuple[Sequence[EndpointConfig], LoadBalancing, str, str | None]:
+) -> tuple[Sequence[EndpointConfig], LoadBalancing, str, str | None, bool]:
     """Return the arguments of `load_assignment` after the name."""
-    return select(endpoints, target.subset), target.load_balancing, locality, _host_name(target)
+    return select(endpoints, target.subset), target.load_balancing, locality, _host_name(target), target.spans_clusters
 
 
 def needs_only_eds(old: TargetConfig, new: TargetConfig) -> bool:

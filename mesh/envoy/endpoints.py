@@ -14,18 +14,26 @@ _LOCALITY_PARTS: Final = ("region", "zone", "sub_zone")
 
 
 def load_assignment(
-    name: str, endpoints: Sequence[EndpointConfig], policy: LoadBalancing, locality: str, host_name: str | None
+    name: str,
+    endpoints: Sequence[EndpointConfig],
+    policy: LoadBalancing,
+    locality: str,
+    host_name: str | None,
+    has_checks: bool = False,  # noqa: FBT001, FBT002 - one of the `assignment_inputs`
 ) -> Json:
     """Return the assignment of a cluster for a proxy in `locality`.
 
     Unless `host_name` is None, each endpoint gets a host name for its SNI: its own server name, or `host_name`, or its
-    address.
+    address. If the cluster `has_checks`, they apply only to remote endpoints from which calls can fail over.
     """
+    last = max((one.priority for one in endpoints), default=0)
     is_near = policy.locality == "prefer" and locality != ""
     levels: dict[tuple[int, int], dict[str, list[Json]]] = {}
     for one in endpoints:
         rank = one.priority, distance(locality, one.locality) if is_near else 0
-        levels.setdefault(rank, {}).setdefault(one.locality, []).append(_endpoint(one, host_name))
+        skips_checks = has_checks and not (one.imported and one.priority < last)
+        rendered = _endpoint(one, host_name, skips_checks=skips_checks)
+        levels.setdefault(rank, {}).setdefault(one.locality, []).append(rendered)
     groups = []
     for priority, rank in enumerate(sorted(levels)):  # Envoy allows no gap between priorities
         weights = _locality_weights(levels[rank], policy)
@@ -45,10 +53,12 @@ def _locality_weights(level: dict[str, list[Json]], policy: LoadBalancing) -> di
     return weights if any(weights.values()) else {place: len(members) for place, members in level.items()}
 
 
-def _endpoint(one: EndpointConfig, host_name: str | None) -> Json:
+def _endpoint(one: EndpointConfig, host_name: str | None, *, skips_checks: bool) -> Json:
     endpoint: Json = {"address": socket_address(one.address, one.port)}
     if host_name is not None:
         endpoint["hostname"] = one.server_name or host_name or one.address.removesuffix(".")
+    if skips_checks:
+        endpoint["health_check_config"] = {"disable_active_health_check": True}
     rendered: Json = {
         "endpoint": endpoint,
         "health_status": "HEALTHY" if one.healthy else "UNHEALTHY",

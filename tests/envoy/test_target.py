@@ -67,7 +67,8 @@ BUNDLES = (
 CA, NAME = ExternalCa(), "api.example.test"
 SERVER, CLIENT = CA.issue(NAME, "localhost"), CA.issue("client.example.test")
 HOST = loopback_address()
-PORTS = {"local": 21001, "west": 21002, "forged": 21003, "dead": 21004}  # of the callees' sidecars
+PORTS = {"local": 21001, "west": 21002, "forged": 21003, "dead": 21004, "silent": 21005}  # of the callees' sidecars
+IMPORTED = {"west": "api@west", "silent": "api@north"}
 ECHO = WeightedTarget("a")
 HTTP_OPTIONS = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 HTTP2 = {"@type": f"type.googleapis.com/{HTTP_OPTIONS}", "explicitHttpConfig": {"http2ProtocolOptions": {}}}
@@ -91,7 +92,8 @@ def meshed(*names, **fields):
     """Return a target with these sidecars in order of priority."""
     ids = {name: (WEST if name == "west" else HERE).spiffe_id("api") for name in names}
     endpoints = tuple(
-        EndpointConfig(name, HOST, PORTS[name], priority=2 * at, spiffe_id=ids[name]) for at, name in enumerate(names)
+        EndpointConfig(name, HOST, PORTS[name], priority=2 * at, spiffe_id=ids[name], imported=IMPORTED.get(name, ""))
+        for at, name in enumerate(names)
     )
     return TargetConfig("api", tuple(dict.fromkeys(ids.values())), endpoints, sni="api.mesh", **fields)
 
@@ -133,6 +135,7 @@ def listeners(servers):
         RouteMatch(PathMatch("exact", "/query"), query=(NamedMatch("v", StringMatch("exact", "1", invert=True)),)),
     )
     weighted = LoadBalancing("round_robin", locality="weighted", locality_weights=(("r/b", 1),))
+    cut_off = meshed("silent", "local", spans_clusters=True, outlier=OutlierDetection(), connect_timeout_s=2.0)
     fields = {
         "local": {"target": meshed("local")},
         "port": {"target": meshed("local", port_name="admin")},
@@ -142,6 +145,8 @@ def listeners(servers):
         "no identity": {"target": replace(meshed("local"), expected_spiffe_ids=())},
         "forged": {"target": meshed("forged")},
         "failover": {"target": meshed("dead", "west", spans_clusters=True, outlier=OutlierDetection())},
+        "remote first": {"target": meshed("west", "local", spans_clusters=True, outlier=OutlierDetection())},
+        "cut off": {"target": replace(cut_off, sni="cut-off.mesh")},
         "near": {"target": plain("a", a, b, load_balancing=LoadBalancing(locality="prefer"))},
         "weighted": {"target": plain("a", a, b, load_balancing=weighted, outlier=OutlierDetection())},
         "sticky": {"target": plain("a", a, b, load_balancing=sticky)},
@@ -214,6 +219,7 @@ def world(tmp_path_factory):
     with contextlib.ExitStack() as stack:
         servers = {name: stack.enter_context(ExternalServer(name=name)) for name in "ab"}
         servers["tls"] = stack.enter_context(ExternalServer(SERVER, client_ca=CA.bundle, address="127.0.0.1"))
+        stack.enter_context(socket.create_server((HOST, PORTS["silent"])))
         worker = stack.enter_context(contextlib.closing(WorkerProcess(folder)))
         forged = replace(callee(FORGER, "forged", servers["b"]), remote_bundles=())
         forged = replace(forged, trust_roots_pem=(HERE.root.root_cert_pem, FORGER.root.root_cert_pem))
@@ -239,6 +245,7 @@ def world(tmp_path_factory):
         ("port over HTTP/2", "b"),
         ("tuned", "a"),
         ("near", "a"),
+        ("remote first", "b"),
         ("weighted", "b"),
         ("overridden", "b"),
         ("tcp routes", "b"),
@@ -262,6 +269,20 @@ def test_an_overridden_cluster_replaces_old_mtls_connections_and_keeps_its_proto
 @pytest.mark.parametrize("name", ["failover", "tcp"])
 def test_calls_fail_over_to_another_cluster_without_a_health_check(world, name):
     assert world.reached(name) == {"b"}
+
+
+def test_no_call_waits_for_a_remote_endpoint_that_does_not_respond(world):
+    with contextlib.closing(envoy_peer.Peer(world.ports["cut off"], world.ports["admin"])) as envoy:
+        wait_until(lambda: envoy.counters("cluster.cut-off.mesh.health_check.")["failure"] > 1)
+        assert world.reached("cut off") == {"a"}
+        hosts = next(one for one in envoy.ask("/clusters?format=json")["cluster_statuses"] if "cut-off" in one["name"])
+    counts = {
+        one["address"]["socket_address"]["port_value"]: stat.get("value", "0")
+        for one in hosts["host_statuses"]
+        for stat in one["stats"]
+        if stat["name"] == "cx_total"
+    }
+    assert counts[PORTS["silent"]] == "0" != counts[PORTS["local"]]
 
 
 @pytest.mark.parametrize(

@@ -338,3 +338,18 @@ def test_a_route_that_envoy_cannot_decide_denies_its_requests():
     resources = render(sidecar(inbound=inbound), Options())
     (route,) = resources.routes["public_listener"]["virtual_hosts"][0]["routes"]
     assert (route["direct_response"], len(resources.approximations)) == ({"status": 403}, 1)
+
+
+def test_only_remote_endpoints_with_a_failover_target_get_health_checks():
+    labels = ("", "api@dc2", "api@dc3")
+    endpoints = tuple(
+        EndpointConfig(str(at), f"10.0.0.{at}", 21000, priority=at, imported=label) for at, label in enumerate(labels)
+    )
+    remote = target("api", spans_clusters=True, endpoints=endpoints, connect_timeout_s=3.0)
+    resources = render(sidecar(remote, target("db")), Options())
+    groups = resources.endpoints[name_of("api")]["endpoints"]
+    assert ["health_check_config" not in one["lb_endpoints"][0]["endpoint"] for one in groups] == [False, True, False]
+    cluster = resources.clusters[name_of("api")]
+    assert (cluster["health_checks"][0]["timeout"], cluster["ignore_health_on_host_removal"]) == (duration(3), True)
+    assert cluster["outlier_detection"]["interval"] == duration(4)  # a hanging connection must not shorten ejections
+    assert "health_checks" not in resources.clusters[name_of("db")]
