@@ -12,9 +12,10 @@ from agent.migrate.target.common import Policy, rejection
 from agent.parsing.notices import collected
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import InvalidRequest, Refused
-from mesh.migrate.consul.items import Item, Result
+from mesh.migrate.consul.items import Body, Item, Result
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.private_keys import same_contents
+from mesh.model.replication import is_replicable
 from mesh.state.validation import intentions_of
 from mesh.traffic.fields import LenientTable
 
@@ -61,7 +62,16 @@ def with_retries(things: list[T], attempt: Callable[[T], Result]) -> Iterator[Re
 
 
 def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Iterator[Result]:
-    """Write config entries. A dry run validates each on its own, and not against the others."""
+    """Write config entries. A dry run validates each on its own, and not against the others.
+
+    In a secondary datacenter, an entry that replicates is only compared. A write would override the primary's entry,
+    and hide its later changes.
+    """
+
+    @cache
+    def primary() -> str:
+        status = mesh.get("/v1/operator/replication", Body, {"brief": ""})
+        return str(status["PrimaryDatacenter"]) if status["Enabled"] else ""
 
     @cache
     def stored(kind: str) -> dict[str, Item]:
@@ -75,6 +85,10 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             outcome = policy.outcome(exists=old is not None, is_same=old is not None and _is_same(entry, old))
         except (MalformedJson, InvalidRequest, Refused) as error:
             return Result(item.name, "rejected", str(error))
+        if outcome != "unchanged" and is_replicable(entry) and primary():
+            override = "" if old is None else ", and delete any local override"
+            reason = f"this datacenter replicates it from {primary()}: import or mirror it there first{override}"
+            return Result(item.name, "rejected", reason)
         cas = {"cas": 0 if old is None else old.index}
         if policy.writes(outcome) and (reason := rejection(mesh, "PUT", "/v1/config", item.body, cas)):
             return Result(item.name, "rejected", reason)

@@ -3,9 +3,10 @@
 import base64
 import copy
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 import httpx
 import trio
@@ -19,7 +20,7 @@ from agent.migrate.mirror.pairing import Pair
 from agent.system.runtime import Runtime
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclMode, AclToken, Grants
-from mesh.model.command import AclModeSet, AclSet
+from mesh.model.command import AclModeSet, AclSet, Command, CommandResult
 from tests.support.migrate.consul_snapshots import uuid_of
 from tests.support.state.api_server import all_routes
 from tests.support.state.state_backend import MemoryBackend
@@ -109,8 +110,8 @@ class FakeConsul:
 class World:
     """Both clusters, and a process that has the mirror's lock. `after_write` gets the path of each write to Mesh."""
 
-    def __init__(self, http: httpx.Client) -> None:
-        self.fake, self.url = FakeConsul(), http.base_url
+    def __init__(self, http: httpx.Client, apply: Callable[[Command], CommandResult]) -> None:
+        self.fake, self.url, self.apply = FakeConsul(), http.base_url, apply
         self.after_write = lambda path: None
         http.event_hooks["response"] = [self._on_response]
         transport = httpx.MockTransport(self.fake.respond)
@@ -183,7 +184,7 @@ def running_world() -> Iterator[World]:
         port, token, scope = started.result()
         try:
             with mesh_client(f"http://127.0.0.1:{port}") as http:
-                yield World(http)
+                yield World(http, partial(trio.from_thread.run, backend.apply, trio_token=token))
         finally:
             token.run_sync_soon(scope.cancel)
     serving.result()

@@ -27,6 +27,7 @@ from agent.api.discovery.virtual_ips import VirtualIpsApi
 from agent.api.local.tokens import AgentTokensApi
 from agent.api.middleware.permissions import guarded
 from agent.api.observability.overview import OverviewApi
+from agent.api.operations.replication import EntryReplicationApi
 from agent.api.operations.status import StatusApi
 from agent.api.service_mesh.config_entries import ConfigApi
 from agent.api.service_mesh.connect_ca import ConnectCaApi
@@ -41,6 +42,7 @@ from agent.http.server import HttpServer
 from agent.leader.logins import Logins
 from agent.leader.tokens import TokenKeeper
 from agent.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall, ResolvedToken, ResolveTokenCall, StatusAnswer
+from agent.rpc.replication_calls import ReplicationCall, ReplicationReport
 from agent.rpc.traffic_calls import EdgesGathered
 from agent.state.guard import Judge
 from agent.system.cluster_time import ClusterTime
@@ -105,6 +107,10 @@ def _routes(backend: MemoryBackend, runtime: Runtime) -> list[Route]:
         await trio.lowlevel.checkpoint()
         return backend.fsm.store.acl.mode.mode, False
 
+    async def replication(_token: str, _call: ReplicationCall) -> ReplicationReport:
+        state = backend.fsm.store.replicas.state
+        return ReplicationReport(datacenter="dc1", primary=state.primary.datacenter, mode=state.mode)
+
     authority = authority_of(backend, runtime)
     families = (
         StatusApi(backend, "dc1"),
@@ -131,6 +137,7 @@ def _routes(backend: MemoryBackend, runtime: Runtime) -> list[Route]:
         ),
         VirtualIpsApi(backend, "dc1"),
         DisabledApi(),
+        EntryReplicationApi(replication),
         *_acl_families(backend, runtime),
     )
     return [route for family in families for route in family.routes()]

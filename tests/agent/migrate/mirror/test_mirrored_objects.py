@@ -10,6 +10,10 @@ from agent.migrate.mirror.history import PAUSE_KEY
 from agent.migrate.mirror.lock import LockLost
 from agent.migrate.mirror.objects import ATTEMPTS, REST_FACTOR
 from mesh.errors import Refused
+from mesh.model.command import EntriesReplicate, ReplicationSet
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.intention import Intention
+from mesh.model.replication import Primary, Replica, packed_replicas
 
 
 def put_intentions(world, name, action, **fields):
@@ -209,3 +213,23 @@ def test_a_wait_for_consuls_leader_does_not_lengthen_the_pause(world, monkeypatc
 
     world.fake.before_read = delay
     assert stream.step().rest_s == REST_FACTOR * 0.5
+
+
+def test_a_mirror_in_a_secondary_waits_for_replicated_entries_and_leaves_no_override(world):
+    replicating = world.apply(ReplicationSet("on")).index
+
+    def replicate(action=None):
+        entry = ConfigEntry("service-intentions", "db", create_index=1)
+        packed = packed_replicas([Replica(entry, (Intention("web", "db", action),))] if action else [])
+        world.apply(EntriesReplicate(replicating, Primary("main", "id"), packed=packed, is_complete=True))
+
+    replicate()
+    put_intentions(world, "db", "allow")
+    world.fake.put("entry", "exports", Kind="exported-services", Name="default")
+    (error,) = [world.stream("config").step() for _ in range(ATTEMPTS)][-1].errors
+    assert "replicates it from main" in error
+    assert (actions(world), world.read("/v1/config/exported-services/default")["Name"]) == ({}, "default")
+    replicate("allow")
+    world.copy("config")
+    replicate("deny")
+    assert actions(world) == {"db": "deny"}
