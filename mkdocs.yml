@@ -101,6 +101,7 @@ nav:
           - how-to/add-or-remove-host.md
           - how-to/replace-server.md
           - how-to/backup-and-restore.md
+          - how-to/lost-primary.md
           - how-to/scheduled-backups.md
           - how-to/overload-protection.md
           - how-to/upgrade.md

@@ -30,7 +30,7 @@ from agent.host.host import Host, keep_running, own_node
 from agent.host.remote_exec import RemoteExecutor
 from agent.http.server import HttpServer
 from agent.http.setup import http_settings, listens
-from agent.http.tls import https_context
+from agent.http.tls import HttpsContexts
 from agent.logs.lines import AgentLog, agent_log, change_level
 from agent.net.addresses import join_address
 from agent.state.backend import Backend
@@ -185,6 +185,7 @@ class Agent:
         self._host: Host
         self._dns: tuple[DnsServer, ...] = ()
         self._http: HttpServer
+        self._https: HttpsContexts
         self._grpc: GrpcPorts
         self._gauges: HostGauges
         self._metrics_port: HttpServer
@@ -235,7 +236,9 @@ class Agent:
             http_settings, audit=None if audit is None else audit.note, default_policy=self._default_policy
         )
         settings = self._http_settings(config)
-        self._http = HttpServer(routes, listens(config), settings, self._runtime, metrics=self.metrics)
+        self._https = HttpsContexts(self._cluster.port, config.identity_folder)
+        addresses = listens(config, await self._https.build(config))
+        self._http = HttpServer(routes, addresses, settings, self._runtime, metrics=self.metrics)
         self._dns = dns_servers(config, self._dns_resolver(config), self.metrics)
         self._grpc = GrpcPorts(config, host, self._cluster.open_requests, self._cluster.grpc_tls_port)
         self._gauges = HostGauges(self.metrics, host, self._cluster.port, self._cluster.time.unix_time_s)
@@ -432,7 +435,7 @@ class Agent:
             self._output.reopen()
             new = await trio.to_thread.run_sync(self._load_again)
             watches = configured_watches(new.watches)
-            tls = await trio.to_thread.run_sync(https_context, new.tls_https) if new.client_binds("https") else None
+            tls = await self._https.build(new)
             grpc_tls = await self._grpc.load_tls(new.tls_grpc)
             resolver = self._dns_resolver(new)
             self._cluster.tokens.reload(new.acl.tokens)  # first, because new services are registered with these tokens

@@ -73,6 +73,7 @@ _PARAMETERS: Mapping[str, tuple[Schema, str]] = {
     "release": (_TEXT, "Release the key's lock held by this session ID"),
     "replace-existing-checks": (_FLAG, "Remove the service's existing checks that are not in the body"),
     "role": (_TEXT, "Filter by role ID"),
+    "skip-failed": (_FLAG, "Leave out the datacenters whose servers have all failed"),
     "segment": (_TEXT, "The network segment; only the default segment is supported"),
     "separator": (_TEXT, "With `keys`: cut names after the first separator that follows the prefix"),
     "service": (_TEXT, "Filter by service"),

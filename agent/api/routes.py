@@ -54,6 +54,7 @@ from agent.api.observability.target_reports import TargetReportsApi
 from agent.api.observability.traffic import TrafficApi
 from agent.api.openapi import OpenApi
 from agent.api.operations.agent_tls import AgentTlsApi
+from agent.api.operations.datacenters import DatacenterApi
 from agent.api.operations.diagnostics import DiagnosticsApi
 from agent.api.operations.keyring import KeyringApi
 from agent.api.operations.operator import OperatorApi
@@ -83,6 +84,7 @@ from agent.rpc.calls import (
     UsageGatherCall,
 )
 from agent.rpc.diagnostics_calls import ServerDiagnostics
+from agent.rpc.import_calls import RemoveDatacenterCall
 from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered
 from agent.state.backends.asking import Datacenter
 from agent.state.read_cache import ReadCache
@@ -142,6 +144,7 @@ class Api:
             request_leave=request_leave,
             reload=reload,
             xds_ports=lambda: host.external.ports,
+            remove_datacenter=lambda token, name: backend.on_behalf(token).ask(RemoveDatacenterCall(name)),
         )
         routes: tuple[Route, ...] = (
             *agent.routes(),
@@ -287,6 +290,7 @@ class Api:
             *DiagnosticsApi(
                 lambda token, call: backend.on_behalf(token).ask(call), self._client_report if is_own else tuple
             ).routes(),
+            *DatacenterApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *EntryReplicationApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *AgentTlsApi(lambda token, action: backend.on_behalf(token).ask(AgentTlsCall(action))).routes(),
             *OperatorApi(

@@ -329,6 +329,16 @@ class AgentAuthority:
             )
         )
 
+    async def forget(self, datacenter: str) -> bool:
+        """Stop trusting the agent CA of a remote datacenter. Return whether it was trusted."""
+        was_known = datacenter in self._store.agent_tls.datacenters
+        await self._change(
+            lambda state: replace(
+                state, datacenters={name: one for name, one in state.datacenters.items() if name != datacenter}
+            )
+        )
+        return was_known
+
     def introduction(self, datacenter: str) -> MeetCall:
         """Build the RPC request that sends the root certificates of the local agent CA to the remote `datacenter`."""
         roots, keys = self._trust().roots, self._wan_keys()
@@ -431,6 +441,7 @@ class AgentAuthority:
             revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
             datacenters=tuple(sorted(state.datacenters)),
             token=token,
+            roots=trust_of(self._store, self._runtime.unix_time_s()).roots,
         )
 
     def _has_rejoined(self, node: str, revoked_at_s: float) -> bool:

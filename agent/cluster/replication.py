@@ -9,6 +9,7 @@ from agent.leader.duties import LeaderDuties
 from agent.leader.replication.control import ReplicationControl
 from agent.leader.replication.feed import EntryFeed
 from agent.leader.replication.follower import EntryFollower
+from agent.leader.token_copies import TokenCopies
 from agent.rpc.replication_calls import EntryBatchCall, ReplicationCall
 from agent.state.backends.reads import LocalReads
 from agent.state.backends.server import ServerBackend
@@ -31,6 +32,7 @@ class LocalState(NamedTuple):
     reads: LocalReads
     writes: LocalWrites
     guard: Guard
+    tokens: TokenCopies
 
 
 def add_replication(
@@ -42,7 +44,7 @@ def add_replication(
     duties: LeaderDuties,
 ) -> None:
     """Register the RPC handlers, the leader's task and the gauges."""
-    store, watches, reads, writes, guard = state
+    store, watches, reads, writes, guard, tokens = state
     datacenter = config.datacenter
     verify = partial(reads.verify, ReadOptions())
     follower = EntryFollower(
@@ -59,6 +61,7 @@ def add_replication(
     control = ReplicationControl(
         store,
         follower,
+        tokens,
         verify,
         lambda call: guard.rights(call.asker, call),
         datacenter=datacenter,

@@ -209,15 +209,16 @@ class ServerCluster(Cluster):
         )
 
     def _make_remote_clusters(self, registry: WatchRegistry) -> RemoteClusters:
-        state = LocalState(self.store, self.watches, self._reads, self._writes, self.guard)
+        state = LocalState(self.store, self.watches, self._reads, self._writes, self.guard, self._tokens.copies)
         add_replication(self._config, self._runtime, self._metrics, state, self.backend, self._duties)
         return RemoteClusters(
             self._runtime,
-            self.store,
+            state,
             self.backend,
-            self._writes,
             duties=self._duties,
             servers=self._remote,
+            pools=self.pools,
+            authority=self.agent_authority,
             registries=(registry, self.subscriptions.watchers),
         )
 

@@ -536,7 +536,9 @@ KEYS: dict[str, Key] = {
         "With `verify_incoming`, issue a client certificate to any agent that requests one.",
         "tls_internal_rpc.allow_tls",
     ),
-    "auto_encrypt.tls": Key("boolean", "No effect: agents always get certificates automatically."),
+    "auto_encrypt.tls": Key(
+        "boolean", "Serve HTTPS with the agent's automatic certificate, unless `cert_file` is set.", "auto_encrypt_tls"
+    ),
     "unix_sockets.group": Key("text", "Group of the API's unix socket, by name or number.", "unix_sockets.group"),
     "unix_sockets.mode": Key("text", "File mode of the API's unix socket, in octal.", "unix_sockets.mode"),
     "unix_sockets.user": Key("text", "Owner of the API's unix socket, by name or number.", "unix_sockets.user"),

@@ -335,9 +335,10 @@ def _settled(given: Given, config: AgentConfig) -> AgentConfig:
     if config.server and "skip_leave_on_interrupt" not in given.values:
         changes["skip_leave_on_interrupt"] = True
     tls = config.tls_https
-    if config.ports.https != PORT_OFF and not (tls.cert_file and tls.key_file):
+    if config.ports.https != PORT_OFF and not ((tls.cert_file and tls.key_file) or config.serves_own_certificate):
         # Consul listens anyway and fails every handshake. Test harnesses often set this port without using it.
-        refuse(given.error("ports.https", "needs tls.https.cert_file and tls.https.key_file, or those of tls.defaults"))
+        text = "needs tls.https.cert_file and tls.https.key_file, or those of tls.defaults, or auto_encrypt.tls"
+        refuse(given.error("ports.https", text))
         changes["ports"] = msgspec.structs.replace(config.ports, https=PORT_OFF)
     changes["ui"] = msgspec.structs.replace(config.ui, content_path=_content_path(given, config.ui.content_path))
     changes["default_query_time_s"] = min(config.default_query_time_s, config.max_query_time_s)

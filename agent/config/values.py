@@ -264,6 +264,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits = Limits()
     backups: BackupSchedule = BackupSchedule()
     tls_https: TlsListener = TlsListener()
+    auto_encrypt_tls: bool = False
     tls_grpc: TlsListener = TlsListener()
     tls_internal_rpc: RpcTls = RpcTls()
     response_headers: dict[str, str] = {}
@@ -301,6 +302,11 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
         """The default intention policy that the configuration sets; None if the agent inherits the cluster's."""
         is_set = self.sets_intention_policy or self.default_intention_policy == "deny"
         return self.default_intention_policy if is_set else None
+
+    @property
+    def serves_own_certificate(self) -> bool:
+        """True if HTTPS uses the certificate that the cluster issues to this agent."""
+        return self.auto_encrypt_tls and not (self.tls_https.cert_file or self.tls_https.key_file)
 
     @property
     def token_datacenter(self) -> str:

@@ -48,6 +48,16 @@ class Importer:
             if datacenter in self._links:
                 self._links[datacenter][0].want(service)
 
+    async def remove(self, datacenter: str) -> bool:
+        """Delete a datacenter that has no server left, without waiting 72 hours. Return whether it was stored."""
+        self._seen.add(datacenter)
+        if datacenter in self._links:
+            self._links.pop(datacenter)[1].cancel()  # it would store the trust bundle again
+        if Origin(datacenter) not in self._federation.store.remotes.clusters:
+            return False
+        await self._federation.apply(RemoteClusterDelete(Origin(datacenter)))
+        return True
+
     async def run(self) -> None:
         """Start and stop links until cancelled. A datacenter that leaves is deleted, and is no longer trusted."""
         forget_at = trio.current_time() + UNSEEN_S

@@ -44,7 +44,7 @@ _KINDS: Mapping[str, tuple[Callable[[Fields, str], object], Schema]] = {
 _KIND_OF: Mapping[str, str] = {
     name: kind
     for kind, names in {
-        "flag": """CleanupDeadServers DisableRedirects DisableUpgradeMigration EnableTagOverride
+        "flag": """CleanupDeadServers DisableRedirects DisableUpgradeMigration DropIdentical EnableTagOverride
             Enabled Force ForceWithoutCrossSigning GRPCUseTLS H2PingUseTLS Legacy Local Replace Required ServersByToken
             SkipNodeUpdate TCPUseTLS TLSSkipVerify""",
         "integer": """DefaultPort FailuresBeforeCritical FailuresBeforeWarning MaxTrailingLogs MinQuorum OutputMaxSize

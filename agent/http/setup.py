@@ -1,5 +1,6 @@
 """Conversion of the agent configuration into the HTTP server's settings and listeners."""
 
+import ssl
 from collections.abc import Callable
 from pathlib import Path
 
@@ -39,8 +40,8 @@ def http_settings(
     )
 
 
-def listens(config: AgentConfig) -> tuple[TcpListen | UnixListen, ...]:
-    """Return the addresses to serve the API on. Raises ConfigError if the TLS certificate cannot be used."""
+def listens(config: AgentConfig, https: ssl.SSLContext | None = None) -> tuple[TcpListen | UnixListen, ...]:
+    """Return the addresses to serve the API on. Raises ConfigError if `https` is None and a TLS file is unusable."""
     found: list[TcpListen | UnixListen] = []
     for host, port in config.client_binds("http"):
         if host.startswith(UNIX_PREFIX):
@@ -49,7 +50,7 @@ def listens(config: AgentConfig) -> tuple[TcpListen | UnixListen, ...]:
             found.append(UnixListen("addresses.http", path, mode, owner.user, owner.group))
         else:
             found.append(TcpListen("ports.http", host, port))
-    encrypted = config.client_binds("https")
-    context = https_context(config.tls_https) if encrypted else None
-    found += [TcpListen("ports.https", host, port, context) for host, port in encrypted]
+    if encrypted := config.client_binds("https"):
+        context = https or https_context(config.tls_https)
+        found += [TcpListen("ports.https", host, port, context) for host, port in encrypted]
     return tuple(found)

@@ -1,15 +1,69 @@
 """The TLS contexts of the HTTPS and gRPC listeners."""
 
+import logging
 import ssl
 from pathlib import Path
+from weakref import WeakKeyDictionary
+
+import trio
 
 from agent.config.tls import TLS_VERSIONS, openssl_ciphers
-from agent.config.values import TlsListener
+from agent.config.values import AgentConfig, TlsListener
+from agent.rpc.port_tls import PortTls, Shown
+from agent.system.memory_files import as_path
 from mesh.errors import ConfigError
+
+_LOG = logging.getLogger("mesh.http")
 
 
 def https_context(files: TlsListener, section: str = "tls.https") -> ssl.SSLContext:
     """Build a TLS server context from the current files. Raises ConfigError, naming `section`, for an unusable one."""
+    context = _without_certificate(files, section)
+    try:
+        context.load_cert_chain(files.cert_file, files.key_file or None)
+    except (OSError, ssl.SSLError) as error:
+        raise ConfigError(f"{section}: cannot use {files.cert_file}: {error}") from error
+    return context
+
+
+class HttpsContexts:
+    """The builder of the HTTPS listener's contexts. With `auto_encrypt.tls`, they follow the agent's certificate."""
+
+    def __init__(self, port: PortTls, key_folder: Path | None) -> None:
+        self._port = port
+        self._key_folder = key_folder
+        self._loaded: WeakKeyDictionary[ssl.SSLContext, Shown] = WeakKeyDictionary()
+        port.subscribe(self._renew)
+
+    async def build(self, config: AgentConfig) -> ssl.SSLContext | None:
+        """Return a context from the current files, or None if HTTPS is off. Raises ConfigError for an unusable file."""
+        if not config.client_binds("https"):
+            return None
+        if not config.serves_own_certificate:
+            return await trio.to_thread.run_sync(https_context, config.tls_https)
+        context = await trio.to_thread.run_sync(_without_certificate, config.tls_https, "tls.https")
+        self._load(context)
+        return context
+
+    def _renew(self) -> None:
+        for context, shown in list(self._loaded.items()):
+            if shown != self._port.shown:
+                try:
+                    self._load(context)
+                except ConfigError as error:
+                    _LOG.error("HTTPS keeps its previous certificate: %s", error)
+
+    def _load(self, context: ssl.SSLContext) -> None:
+        shown = self._port.shown
+        try:
+            with as_path(f"{shown.chain_pem}\n{shown.key_pem}".encode(), self._key_folder) as path:
+                context.load_cert_chain(path)
+        except OSError as error:
+            raise ConfigError(f"auto_encrypt.tls: cannot load the agent's certificate: {error}") from error
+        self._loaded[context] = shown
+
+
+def _without_certificate(files: TlsListener, section: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = TLS_VERSIONS[files.tls_min_version]
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
@@ -20,10 +74,6 @@ def https_context(files: TlsListener, section: str = "tls.https") -> ssl.SSLCont
             context.set_ciphers(ciphers)
     except ssl.SSLError as error:  # the host's crypto policy may forbid some ciphers
         raise ConfigError(f"{section}.tls_cipher_suites: OpenSSL supports none of these ciphers: {error}") from error
-    try:
-        context.load_cert_chain(files.cert_file, files.key_file or None)
-    except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"{section}: cannot use {files.cert_file}: {error}") from error
     if files.verify_incoming:
         context.verify_mode = ssl.CERT_REQUIRED
         for path in _authorities(files, section):

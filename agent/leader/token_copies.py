@@ -7,10 +7,13 @@ token that has not been replicated yet is looked up in the primary.
 import logging
 import random
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import trio
 from msgspec.structs import replace
 
+from agent.leader.replication.follower import in_thread
+from agent.leader.replication.pause import Pause
 from agent.rpc.calls import AclCopyCall, AclCopyReport, AclNewsCall, ApplyCall, LoginCall, LogoutCall
 from agent.state.backends.asking import Datacenter
 from agent.state.backends.writes import LocalWrites
@@ -19,10 +22,13 @@ from agent.system.backoff import backoff_s
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.acl.rights import only_in
 from mesh.errors import DatacenterAway, MeshError, NotFound, Refused, UnknownToken
-from mesh.model.acl import AclAuthMethod, AclKind, AclRole, AclToken
-from mesh.model.command import AclSet, Applied, Command, CommandResult
+from mesh.model.acl import AclAuthMethod, AclKind, AclNews, AclRole, AclRow, AclSource, AclToken
+from mesh.model.command import AclCopy, AclSet, Applied, Command, CommandResult
+from mesh.model.formats import knows
 from mesh.model.query import FindAclToken, ListAcl, ReadOptions
-from mesh.state.acl_copies import Copying, belongs_elsewhere
+from mesh.model.replication import PlannedChange, Primary
+from mesh.state.acl_copies import Copying, belongs_elsewhere, planned_changes
+from mesh.state.divergence import is_restored, require_no_changes, require_not_replaced
 from mesh.state.store import Store
 from mesh.state.watch import ACL
 
@@ -69,6 +75,7 @@ class TokenCopies:
         self._unix_time_s = unix_time_s
         self._report = AclCopyReport()
         self._problem = _SILENT  # the error of the last attempt; empty after a success
+        self.pause = Pause()
         self._has_tried = trio.Event()
         self._unknown: dict[str, int] = {}
 
@@ -85,10 +92,12 @@ class TokenCopies:
     # -- replication
 
     async def run(self) -> None:
-        """Replicate ACL data from the primary datacenter until cancelled. In the primary itself, return immediately."""
+        """Replicate ACL data from the primary datacenter until cancelled. In the primary itself, return."""
         if not self.is_needed:
+            await self._take_over()
             return
         failures = 0
+        self.pause.clear()
         if self._has_tried.is_set():  # reset after an earlier term; an unset event may have waiters
             self._problem, self._has_tried = _SILENT, trio.Event()
         while True:
@@ -101,6 +110,15 @@ class TokenCopies:
                 self._note(str(error))
                 await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
 
+    async def _take_over(self) -> None:
+        """Record that a promoted datacenter no longer replicates, so that a restore replaces all of its ACLs."""
+        while (source := self._store.acl.source).index:
+            try:
+                await self._writes.commit(AclCopy(replace(source, index=0)))
+            except MeshError as error:
+                _LOG.debug("ending ACL replication: %s", error)
+                await trio.sleep(RETRY_S_MAX)
+
     async def _follow(self) -> None:
         """Long-poll the primary datacenter for ACL changes and commit them locally, until a call fails."""
         copying, is_heard = Copying(), False
@@ -108,12 +126,40 @@ class TokenCopies:
             known = self._store.acl.source
             told = await self._primary().ask(AclNewsCall(known, copying.after, at_once=not is_heard))
             is_heard = True
-            if told is not None:
-                table = self._store.acl
-                command = copying.take(table.rows, table.copies, table.source, told)
-                if command.rows or command.gone or command.source != table.source:
-                    await self._writes.commit(command)
+            told = told or AclNews(known)
+            told = replace(told, source=self._storable(told.source))
+            offered = _primary_of(replace(told.source, datacenter=self.name))
+            await self.pause.require_none(offered, partial(self._require_continuous, known, offered, told.source))
+            table = self._store.acl
+            command = copying.take(table.rows, table.copies, table.source, told)
+            if command.rows or command.gone or command.source != table.source:
+                await self._writes.commit(command)
+            if copying.after is None:
+                self.pause.clear()
             self._note("")
+
+    def _storable(self, source: AclSource) -> AclSource:
+        """Return the position with the primary's name, which an earlier release omits, if all servers can store it."""
+        if knows(self._store.formats, "AclSource.restore_id"):
+            return replace(source, datacenter=self.name)
+        return AclSource(source.cluster_id, source.index)
+
+    async def _require_continuous(self, known: AclSource, offered: Primary, now: AclSource) -> None:
+        require_not_replaced(_primary_of(known), offered)
+        has_lost_writes = now.cluster_id == known.cluster_id and now.index < known.index
+        if has_lost_writes or is_restored(_primary_of(known), offered):
+            require_no_changes(offered, len(await self.preview()), "ACL tokens, policies and roles")
+
+    async def preview(self) -> tuple[PlannedChange, ...]:
+        """Fetch all ACL objects of the primary, and return the changes that replicating them would make."""
+        listed: list[AclRow] = []
+        after = None
+        while page := await self._primary().ask(AclNewsCall(AclSource(), after, at_once=True)):
+            listed += page.rows
+            if (after := page.last) is None:
+                break
+        table = self._store.acl
+        return await in_thread(partial(planned_changes, dict(table.rows), set(table.copies), listed))
 
     def _note(self, problem: str) -> None:
         now_s = self._unix_time_s()
@@ -131,6 +177,7 @@ class TokenCopies:
             self._report = replace(self._report, failed_at_s=now_s, problem=problem)
         self._problem = problem
         self._has_tried.set()
+        self.pause.note_attempt()
 
     async def _arrived(self, index: int) -> bool:
         """Wait up to 5 s for ACL replication to reach the primary's Raft index `index`. Return True if it has."""
@@ -146,8 +193,8 @@ class TokenCopies:
             await self._has_tried.wait()  # a new leader may not have tried yet
         if self._problem:
             raise DatacenterAway(
-                f"datacenter {self.name} is the primary for ACL tokens, policies and roles, and is unreachable: "
-                f"{self._problem}"
+                f"datacenter {self.name} is the primary for ACL tokens, policies and roles, and is "
+                f"{'not in use' if self.pause.reason else 'unreachable'}: {self._problem}"
             )
 
     async def find(self, secret: str) -> AclToken:
@@ -240,12 +287,12 @@ class TokenCopies:
         self._require_shared("role", row.roles if isinstance(row, AclToken) else ())
         if not isinstance(row, AclToken):
             return command
-        secret = row.secret
-        for one in () if secret else (await primary.read(ListAcl("token", row.accessor), ReadOptions())).value:
-            secret = one.secret if isinstance(one, AclToken) else ""
-        if not secret:
-            raise NotFound(f"ACL token {row.accessor} no longer exists in the primary datacenter")
-        return replace(command, row=replace(row, secret=secret, digest=b""))
+        if row.secret:
+            return replace(command, row=replace(row, digest=b""))
+        for one in (await primary.read(ListAcl("token", row.accessor), ReadOptions())).value:
+            if isinstance(one, AclToken):  # a promoted primary has only the digest, too
+                return replace(command, row=replace(row, secret=one.secret, digest=one.digest))
+        raise NotFound(f"ACL token {row.accessor} no longer exists in the primary datacenter")
 
     def _require_shared(self, kind: AclKind, links: Iterable[str]) -> None:
         """Raise Refused if a linked policy or role exists only in this datacenter."""
@@ -256,3 +303,7 @@ class TokenCopies:
                     f"{kind} {link} exists only in datacenter {self._datacenter}, so global objects cannot use it: "
                     f"create the {kind} in {self.name}, or the token with `-local`"
                 )
+
+
+def _primary_of(source: AclSource) -> Primary:
+    return Primary(source.datacenter, source.cluster_id, source.restore_id)

@@ -50,7 +50,8 @@ class TokenNews:
                 raise AclDisabled(f"ACL support disabled in datacenter {self._datacenter}")
             if not cluster_id:
                 raise NoLeader(f"datacenter {self._datacenter} is still initializing; try again")
-            found = news(table.rows, table.recent, AclSource(cluster_id, table.index), call.known, call.after)
+            now = AclSource(cluster_id, table.index, self._datacenter, self._store.restore_id)
+            found = news(table.rows, table.recent, now, call.known, call.after)
             if found is not None or trio.current_time() >= until:
                 return found
             await self._watches.wait((ACL,), until=until)

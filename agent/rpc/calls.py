@@ -329,6 +329,7 @@ class KeyringCall(Call[tuple[KeyringReport, ...]], frozen=True, tag="keyring"):
     key: bytes = b""
     relay_factor: int = 0
     here_only: bool = False
+    skips_failed: bool = False  # leave out the datacenters whose servers have all failed
 
     def __repr__(self) -> str:  # omits the key
         return f"KeyringCall({self.action!r})"
@@ -502,6 +503,7 @@ class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
     revoked: dict[str, float]
     datacenters: tuple[str, ...]
     token: str = ""
+    roots: tuple[str, ...] = ()
 
     def __repr__(self) -> str:  # omits the token
         return f"AgentTlsReport(required={self.required}, members={self.members})"

@@ -1,4 +1,4 @@
-"""The RPC call with which a server asks its leader to import services from other datacenters."""
+"""The RPC calls with which the leader imports services from other datacenters, and removes a datacenter."""
 
 from agent.rpc.call import LeaderCall
 
@@ -7,3 +7,9 @@ class WantImportsCall(LeaderCall[None], frozen=True, tag="want_imports"):
     """A report of the remote services that a server's agents watch, each as a datacenter and a case-folded name."""
 
     services: tuple[tuple[str, str], ...]
+
+
+class RemoveDatacenterCall(LeaderCall[bool], frozen=True, tag="remove_datacenter"):
+    """An operator's request to remove another datacenter. The result is false if it was unknown."""
+
+    datacenter: str

@@ -19,7 +19,10 @@ class EntryBatchCall(LeaderCall[Batch], frozen=True, tag="entry_batch"):
 
 
 class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The status of replication. `primary` is "" unless this is a secondary, and `problem` is "" while it works."""
+    """The status of replication. `primary` is "" unless this is a secondary, and `problem` is "" while it works.
+
+    `pause` is the reason why the replication of entries or of ACLs waits for an operator.
+    """
 
     datacenter: str
     primary: str
@@ -34,12 +37,15 @@ class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
     overrides: tuple[Override, ...] = ()
     hidden: tuple[HiddenRestriction, ...] = ()
     changes: tuple[PlannedChange, ...] = ()
+    pause: str = ""
+    acl_changes: tuple[PlannedChange, ...] = ()
 
 
-ReplicationAction = Literal["brief", "status", "preview", "enable", "disable"]
+ReplicationAction = Literal["brief", "status", "preview", "enable", "disable", "preview-resume", "resume"]
 
 
 class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, tag="replication"):
     """An operator's request. `brief` reports only the primary and the mode, and `preview` what `enable` would do."""
 
     action: ReplicationAction
+    drops_identical: bool = False  # `enable` also deletes the overrides that equal the primary's entries

@@ -38,7 +38,7 @@ from agent.rpc.calls import (
 )
 from agent.rpc.credential_calls import PrivateKeyCall
 from agent.rpc.diagnostics_calls import DiagnosticsCall
-from agent.rpc.import_calls import WantImportsCall
+from agent.rpc.import_calls import RemoveDatacenterCall, WantImportsCall
 from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall
 from agent.rpc.proxy_status_calls import ProxyStatusCall
 from agent.rpc.replication_calls import EntryBatchCall, ReplicationCall
@@ -102,6 +102,10 @@ def _operator(_: Store, rights: Rights, call: OperatorCall) -> None:
     rights.require("operator", "read" if isinstance(call.action, ListServers) else "write")
 
 
+def _removal(_: Store, rights: Rights, __: object) -> None:
+    rights.require("operator", "write")
+
+
 def _peering(_: Store, rights: Rights, call: object) -> None:
     rights.require("peering", "read" if isinstance(call, StreamTimesCall) else "write")
 
@@ -113,12 +117,15 @@ def _diagnostics(_: Store, rights: Rights, __: object) -> None:
 def _replication(_: Store, rights: Rights, call: ReplicationCall) -> None:
     if call.action == "brief":
         return  # less than the status of ACL replication, which is public too
-    is_change = call.action in ("enable", "disable")
+    is_resume = call.action in ("preview-resume", "resume")
+    is_change = is_resume or call.action in ("enable", "disable")
     rights.require("operator", "write" if is_change or call.action == "preview" else "read")
     if is_change:  # it decides who writes every config entry and intention
         rights.require("mesh", "write")
         if not rights.allows_all("intention", "write"):
             raise rights.denial("intention", "write", "")
+    if is_resume:
+        rights.require("acl", "write")
 
 
 def _agent_tls(store: Store, rights: Rights, call: AgentTlsCall) -> None:
@@ -184,6 +191,7 @@ _RULES: Final[Mapping[type[object], Callable[[Store, Rights, Any], None]]] = {
     PrivateKeyCall: _anybody,  # the handler authorizes both the agent and the token
     ProxyStatusCall: _diagnostics,  # the handler filters the nodes and services
     ReadIndexCall: _agent,
+    RemoveDatacenterCall: _removal,
     RenewSessionCall: _session,
     ReplicationCall: _replication,
     ServerSettingsCall: _anybody,  # gossip publishes the same

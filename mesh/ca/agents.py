@@ -8,6 +8,7 @@ This lets the revocation of a node invalidate all certificates that were signed 
 import hashlib
 from base64 import urlsafe_b64encode
 from functools import lru_cache
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from cryptography import x509
@@ -26,6 +27,7 @@ from mesh.names import is_datacenter_name, is_node_name
 ROOT_LIFE_S = 10 * 365 * 86400.0
 LEAF_LIFE_S = 30 * 86400.0
 RENEWAL_SHARE = 0.6  # the fraction of its lifetime after which a certificate is renewed
+_LOOPBACK = (x509.IPAddress(ip_address("127.0.0.1")), x509.IPAddress(ip_address("::1")))
 _PEM, DER = serialization.Encoding.PEM, serialization.Encoding.DER
 
 
@@ -144,7 +146,7 @@ def sign(
     public_key = csr.public_key()
     assert isinstance(public_key, ec.EllipticCurvePublicKey), "load_request lets no other pass"
     uri = f"spiffe://{trust_domain(cluster_id)}/agent/{role}/dc/{datacenter}/id/{node}"
-    hosts = [x509.DNSName(f"{role}.{datacenter}.consul"), x509.DNSName("localhost")]  # for Consul's tools
+    hosts = [x509.DNSName(f"{role}.{datacenter}.consul"), x509.DNSName("localhost"), *_LOOPBACK]  # for HTTPS
     certificate = (
         _builder(x509.Name([]), issuer.subject, public_key, serial_number, now_s, LEAF_LIFE_S)
         .add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *hosts]), critical=True)

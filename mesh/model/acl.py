@@ -163,10 +163,16 @@ class AclMode(msgspec.Struct, frozen=True, tag=True):
 
 
 class AclSource(msgspec.Struct, frozen=True):
-    """A position in ACL replication: the ID of the source cluster and a Raft index in that cluster."""
+    """A position in ACL replication: the ID of the source cluster and a Raft index in that cluster.
+
+    `restore_id` identifies the source's last restore. Earlier releases store neither it nor the source's name. `index`
+    is 0 in a datacenter that does not replicate.
+    """
 
     cluster_id: str = ""
     index: int = 0
+    datacenter: str = ""
+    restore_id: str = ""
 
 
 AclRow = AclPolicy | AclRole | AclToken | AclAuthMethod | AclBindingRule

@@ -82,6 +82,10 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "PeeringDelete",
     "PeeringSet",
     "Proxy.authorized",
+    "AclSource.datacenter",
+    "AclSource.restore_id",
+    "Primary.restore_id",
+    "Header.restore_id",  # with it, a restore keeps the replicated ACLs and revives no removed datacenter
 )
 
 LEVEL: Final = len(ADDITIONS)

@@ -63,10 +63,11 @@ def unpacked_replicas(data: bytes) -> tuple[Replica, ...]:
 
 
 class Primary(msgspec.Struct, frozen=True):
-    """The identity of a primary datacenter."""
+    """The identity of a primary datacenter, and of its last restore from a backup."""
 
     datacenter: str = ""
     cluster_id: str = ""
+    restore_id: str = ""
 
 
 class ReplicationState(msgspec.Struct, frozen=True):

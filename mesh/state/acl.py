@@ -110,6 +110,12 @@ class AclTable:
         other.mode = self.mode
         return other
 
+    def keep_copies(self, current: "AclTable", index: int) -> None:
+        """Carry ACL replication over into this restored backup, which must not revive a token that was revoked."""
+        if current.source.index:
+            rows = tuple(current.rows[key] for key in sorted(current.copies))
+            self._copy(AclCopy(current.source, rows, tuple(sorted(self.copies - current.copies))), index)
+
     def token_of(self, secret: str) -> AclToken | None:
         """Return the token with this secret, or None."""
         row = self.rows.get(("token", self._by_secret.get(secret_digest(secret), "")))

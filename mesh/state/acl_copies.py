@@ -7,6 +7,7 @@ their digests.
 
 import re
 from bisect import bisect_right
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
@@ -25,6 +26,7 @@ from mesh.model.acl import (
     secret_digest,
 )
 from mesh.model.command import AclCopy, AclDelete, AclSet
+from mesh.model.replication import PlannedChange
 from mesh.state.change_log import ChangeLog
 
 REMEMBERED_MAX = 4096  # recent changes to keep; a receiver that missed more gets a full listing
@@ -84,7 +86,9 @@ def news(
     index. A receiver that is new or too far behind gets all objects, page by page. `after` is then the last key of the
     previous page.
     """
-    if after is None and known.cluster_id == now.cluster_id and recent.since <= known.index <= now.index:
+    # A cluster that was rebuilt from a backup has the same ID, and counts its indexes from 1 again.
+    is_same = known.cluster_id == now.cluster_id and (not known.datacenter or known.restore_id == now.restore_id)
+    if after is None and is_same and recent.since <= known.index <= now.index:
         return _changes(rows, recent, known)
     keys = recent.keys(rows)
     page: list[AclRow] = []
@@ -120,6 +124,21 @@ def _told(row: AclRow) -> AclRow:
 
 def _size(row: AclRow | None) -> int:
     return len(row.text) if isinstance(row, AclPolicy) else 0
+
+
+def planned_changes(
+    rows: dict[AclKey, AclRow], copies: set[AclKey], listed: Iterable[AclRow]
+) -> tuple[PlannedChange, ...]:
+    """Return the changes that the primary's full listing would make to `rows`, of which `copies` are replicated."""
+    after = {key_of(row): row for row in listed}
+    before = {key: _told(row) for key, row in rows.items() if key in copies or key in after}
+    changes = []
+    for key, row in sorted({**before, **after}.items()):
+        old, new = (one and replace(one, create_index=0, modify_index=0) for one in (before.get(key), after.get(key)))
+        if old != new:
+            name = row.name if isinstance(row, AclPolicy | AclRole) else key[1]
+            changes.append(PlannedChange("create" if old is None else "update" if new else "delete", key[0], name))
+    return tuple(changes)
 
 
 class Copying:

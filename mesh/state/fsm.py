@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 
 from mesh.errors import ProtocolError, Refused, StorageFailed
 from mesh.model.command import COMMAND_CODEC, Applied, AuditReport, CommandResult, Rejected, RestoreEnd, Transaction
+from mesh.model.formats import knows
 from mesh.model.slices import Sliced, finished, release
 from mesh.raft.ready import SlowApply
 from mesh.state import snapshot, transactions
@@ -72,7 +73,7 @@ class Fsm:
                 return Applied(index, not answer.errors, answer)
             if isinstance(command, RestoreEnd):
                 chunks = self.store.restoration.end(command)
-                return SlowApply(lambda: self._restored(index, data, chunks))
+                return SlowApply(lambda: self._restored(index, data, chunks, command.restore_id))
             if isinstance(command, AuditReport):
                 self.audit.hear(command)
                 return Applied(index)
@@ -119,7 +120,9 @@ class Fsm:
         preparing = prepare()
         return SlowApply(work, preparing, release(bulk.garbage))
 
-    def _restored(self, index: int, data: bytes, chunks: Iterable[bytes]) -> Callable[[], CommandResult]:
+    def _restored(
+        self, index: int, data: bytes, chunks: Iterable[bytes], restore_id: str
+    ) -> Callable[[], CommandResult]:
         try:
             store = snapshot.restored(chunks, written_at=index)
             if store.formats > self.store.formats:
@@ -128,6 +131,11 @@ class Fsm:
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
             store.keep_replicas(self.store.replicas, index)
+            if knows(store.formats, "Header.restore_id"):
+                store.restore_id = restore_id
+                store.acl.keep_copies(self.store.acl, index)
+                if store.cluster_id == self.store.cluster_id:
+                    store.remotes.keep_removals(self.store.remotes, index)
         except (Refused, ProtocolError) as error:
             rejected = Rejected(index, str(error))
             return lambda: self._answer(index, data, rejected)

@@ -64,6 +64,12 @@ class RemoteTable:
         """Return the number of instances that are imported from a cluster."""
         return self._instance_counts[origin]
 
+    def keep_removals(self, current: "RemoteTable", index: int) -> None:
+        """Delete from this restored backup the datacenters that were removed since, so that they stay untrusted."""
+        for origin in sorted(self.clusters.keys() - current.clusters.keys()):
+            if origin.datacenter:
+                self.apply(RemoteClusterDelete(origin), index, set())
+
     def restore_cluster(self, cluster: RemoteCluster) -> None:
         """Store a cluster, and keep its services."""
         self.clusters[cluster.origin] = cluster

@@ -17,6 +17,7 @@ from mesh.model.formats import level_of
 from mesh.model.ownership import OWNER_KEY
 from mesh.model.replication import Batch, Cursor, Replica, is_replicable, packed_replicas
 from mesh.state.config import EntryKey
+from mesh.state.divergence import require_not_replaced
 from mesh.state.store import Store
 from mesh.wire import WIRE_BYTES_MAX
 
@@ -121,12 +122,7 @@ def require_acceptable(store: Store, batch: Batch) -> None:
 
 def require_same_cluster(store: Store, batch: Batch) -> None:
     """Raise Refused if another cluster has taken the primary's name. Following an empty one would delete every deny."""
-    known, primary = store.replicas.state.primary, batch.primary
-    if known.datacenter == primary.datacenter and known != primary:
-        raise Refused(
-            f"{primary.datacenter} is now a different cluster (ID {primary.cluster_id}, not {known.cluster_id}): "
-            "restore its backup, or run `mesh replication enable` to follow it"
-        )
+    require_not_replaced(store.replicas.state.primary, batch.primary)
 
 
 def require_nothing_omitted(batch: Batch) -> None:

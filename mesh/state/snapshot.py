@@ -178,6 +178,7 @@ def _header(store: Store) -> Header:
         remote_clusters=store.remotes.clusters_index,
         imports=store.remotes.names_index,
         peerings=store.peerings.index,
+        restore_id=store.restore_id,
     )
 
 
@@ -450,7 +451,7 @@ class _Builder:
         store.intention_default_index = header.intention_default_index
         store.remotes.clusters_index, store.remotes.names_index = header.remote_clusters, header.imports
         store.peerings.index = header.peerings
-        store.formats = header.formats
+        store.formats, store.restore_id = header.formats, header.restore_id
         store.acl.index, store.acl.mode, store.acl.bootstrapped_at = header.acl, header.acl_mode, header.acl_bootstrap
         store.acl.rights_index, store.acl.links_index = header.acl_rights, header.acl
         store.acl.recent = RecentChanges(header.acl if header.acl_told < 0 else header.acl_told)

@@ -55,6 +55,7 @@ class Header(msgspec.Struct, frozen=True, tag=True):
     remote_clusters: int = 0
     imports: int = 0
     peerings: int = 0
+    restore_id: str = ""
 
 
 class NodeRows(msgspec.Struct, frozen=True, tag=True):

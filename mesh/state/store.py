@@ -109,6 +109,7 @@ class Store:
         self.restoration = Restoration()
         self.formats = 0  # the format level in effect; see mesh.model.formats
         self.restored_index = 0  # the index of the last restore applied here; not replicated
+        self.restore_id = ""  # the unique ID of the last restore, by which secondary datacenters recognize one
         self.summaries = Summaries()  # a cache; not replicated
         self.entry_changes = ChangeLog[EntryKey](0, changes_max=ENTRY_CHANGES_MAX)  # not replicated
 
@@ -260,6 +261,7 @@ class Store:
         self.entry_changes = other.entry_changes
         self.restoration = other.restoration
         self.formats = other.formats
+        self.restore_id = other.restore_id
 
     def keep_replicas(self, current: ReplicaTable, index: int) -> None:
         """Carry replication over into this restored backup, which must not lift the primary's later denies."""

@@ -99,7 +99,9 @@ def test_tokens_go_on_while_the_primary_is_away(agents):
     here, there, client = agents
     local = json.loads(mesh(client, "acl", "token", "create", "-local", "-service-identity=web", "-format=json"))
     refusal = b'Permission denied: This is a local token in datacenter "dc2"'
-    assert asked(client, "/v1/catalog/services?dc=dc1", local["SecretID"]) == (403, refusal)
+    assert status(client, "/v1/catalog/services?dc=dc1", local["SecretID"]) == 200
+    code, text = asked(client, "/v1/kv/a?dc=dc1", local["SecretID"], "PUT")
+    assert (code, text.startswith(refusal)) == (403, True)
     here.kill()
     for agent in (there, client):
         assert status(agent, "/v1/kv/a", ADMIN, "PUT") == 200

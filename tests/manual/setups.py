@@ -54,6 +54,28 @@ def secured(folder: Path) -> Iterator[dict[str, Shell]]:
 
 
 @contextmanager
+def federated(folder: Path) -> Iterator[dict[str, Shell]]:
+    """Two secured datacenters with one server each: `east` in the primary dc1, and `west` in dc2."""
+    with installed(folder, ("east", "west")) as started:
+        east, west = started.values()
+        common = {"server": True, "bootstrap_expect": 1, "data_dir": "/var/lib/mesh", "encrypt": GOSSIP_KEY}
+        common |= {"primary_datacenter": "dc1", "default_intention_policy": "deny"}
+        common |= {"acl": {"enabled": True, "default_policy": "deny"}}
+        for shell, datacenter, other in ((east, "dc1", west), (west, "dc2", east)):
+            own = {"datacenter": datacenter, "retry_join_wan": [other.address], "retry_interval_wan": "1s"}
+            shell.save(File(shell.name, "/etc/mesh.d/server.json", json.dumps(common | own)))
+            shell.require("systemctl start mesh")
+        east.follow(Command(east.name, "mesh acl bootstrap -format=json >bootstrap.json"))
+        token = json.loads((east.home / "bootstrap.json").read_text())["SecretID"]
+        for shell in started.values():
+            shell.require(f"export CONSUL_HTTP_TOKEN={token}")
+            shell.follow(Command(shell.name, "mesh tls status | grep -c ' certified '", expected=["2"]))
+        for shell in started.values():
+            shell.require("mesh secure -enforce -keep-secrets")
+        yield started
+
+
+@contextmanager
 def released(folder: Path) -> Iterator[dict[str, Shell]]:
     """A secured cluster of release 0.2.0. /opt/mesh links to /opt/mesh-0.2.0, and /opt/mesh-0.4.0 runs our sources."""
     command = Path(sys.executable).with_name("mesh")
@@ -136,4 +158,4 @@ def _start_cluster(started: dict[str, Shell], secure: str) -> None:
         started[name].follow(Command(name, anonymous, expected=["403"]))
 
 
-SETUPS = {one.__name__: one for one in (empty, sample, installed, secured, released, nomad, consul)}
+SETUPS = {one.__name__: one for one in (empty, sample, installed, secured, federated, released, nomad, consul)}

@@ -165,6 +165,7 @@ class AgentApi:
         request_leave: Callable[[], Awaitable[None]],
         reload: Callable[[], Awaitable[None]],
         xds_ports: Callable[[], tuple[int, int]] = lambda: (-1, -1),
+        remove_datacenter: Callable[[str, str], Awaitable[bool]] | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -172,7 +173,7 @@ class AgentApi:
         `request_leave` is a function that makes the agent leave the cluster. It returns once the other members know,
         and the agent stops after the response is sent. `wan` is a server's WAN gossip pool. `examples` is a function
         that returns traced requests, which become the exemplars of the latency metrics. `xds_ports` returns the
-        plaintext and TLS ports on which the xDS server listens.
+        plaintext and TLS ports on which the xDS server listens. `remove_datacenter` takes an ACL token and a name.
         """
         self._config = config
         self._runtime = runtime
@@ -182,6 +183,7 @@ class AgentApi:
         self._state = state
         self._gossip = gossip
         self._wan = wan
+        self._remove_datacenter = remove_datacenter
         self._metrics = metrics
         self._server_statistics = server_statistics
         self._request_leave = request_leave
@@ -365,9 +367,21 @@ class AgentApi:
         if gossip is None:
             raise Refused("Must be a server to force-leave a node from the WAN cluster")
         name = request.capture("node", "Missing node name")
-        if not await gossip.force_leave(name, prune=request.params.flag("prune")):
+        is_known = await gossip.force_leave(name, prune=request.params.flag("prune"))
+        if not (is_known or (gossip is self._wan and await self._remove_forgotten(request.token, name, gossip))):
             raise Refused(f"agent: No node found with name '{name}'")
         return empty_response()
+
+    async def _remove_forgotten(self, token: str, server: str, wan: Gossip) -> bool:
+        """Remove the datacenter of `NODE.DATACENTER` if gossip knows none of its servers, as after a restart."""
+        node, _, datacenter = server.rpartition(".")
+        if (
+            not node
+            or self._remove_datacenter is None
+            or any(one.tags.get("dc") == datacenter for one in wan.members())
+        ):
+            return False
+        return await self._remove_datacenter(token, datacenter)
 
     def _pool(self, request: ApiRequest) -> Gossip | None:
         """Return the WAN gossip pool if the request has `?wan`, otherwise the LAN gossip pool.

@@ -234,11 +234,15 @@ PERMISSIONS: Final[Mapping[tuple[str, str], Permission]] = {
     ("PUT", "/v1/operator/autopilot/configuration"): _servers("operator", "write"),
     ("GET", "/v1/operator/autopilot/health"): _servers("operator", "read"),
     ("GET", "/v1/operator/autopilot/state"): _servers("operator", "read"),
+    ("DELETE", "/v1/operator/datacenter/:datacenter"): _servers("operator", "write"),
     ("GET", "/v1/operator/backups"): _servers("operator", "read"),
     ("GET", "/v1/operator/overload"): _servers("operator", "read"),
     ("GET", "/v1/operator/replication"): _servers("operator", "read"),
     ("PUT", "/v1/operator/replication"): Permission(
         (Need("operator", "write"), Need("mesh", "write"), Need("intention", "write", ALL))
+    ),
+    ("PUT", "/v1/operator/replication/resume"): Permission(
+        (Need("operator", "write"), Need("mesh", "write"), Need("intention", "write", ALL), Need("acl", "write"))
     ),
     ("GET", "/v1/operator/tls"): _servers("operator", "read"),
     ("PUT", "/v1/operator/tls"): _servers("operator", "write"),

@@ -55,6 +55,7 @@ class TlsStatus(TypedDict):
     Members: list[TlsMember]
     Revoked: list[str]
     Datacenters: list[str]
+    Roots: list[str]
 
 
 class JoinTokenRow(TypedDict):
@@ -216,4 +217,5 @@ def _status(report: AgentTlsReport) -> TlsStatus:
         ],
         "Revoked": sorted(report.revoked),
         "Datacenters": list(report.datacenters),
+        "Roots": list(report.roots),
     }

@@ -5,6 +5,8 @@ import binascii
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NotRequired, TypedDict
 
+from msgspec.structs import replace
+
 from agent.api.common.answers import omit_empty
 from agent.http.request import ApiRequest, ApiResponse, Route, empty_response, json_response
 from agent.parsing.strict_json import Fields
@@ -39,7 +41,7 @@ class KeyringApi:
                 "GET",
                 "/v1/operator/keyring",
                 self._list,
-                query=("relay-factor", "local-only"),
+                query=("relay-factor", "local-only", "skip-failed"),
                 summary="List the gossip encryption keys of each pool",
                 answer=list[Keyring],
             ),
@@ -47,7 +49,7 @@ class KeyringApi:
                 "POST",
                 "/v1/operator/keyring",
                 self._install,
-                query=("relay-factor",),
+                query=("relay-factor", "skip-failed"),
                 body=("Key",),
                 summary="Install a gossip key on all members",
             ),
@@ -55,7 +57,7 @@ class KeyringApi:
                 "PUT",
                 "/v1/operator/keyring",
                 self._use,
-                query=("relay-factor",),
+                query=("relay-factor", "skip-failed"),
                 body=("Key",),
                 summary="Make an installed gossip key the primary key",
             ),
@@ -63,7 +65,7 @@ class KeyringApi:
                 "DELETE",
                 "/v1/operator/keyring",
                 self._remove,
-                query=("relay-factor",),
+                query=("relay-factor", "skip-failed"),
                 body=("Key",),
                 summary="Remove a gossip key from all members",
             ),
@@ -98,7 +100,7 @@ class KeyringApi:
 
         If the operation failed on any member, raise Refused with all errors listed in Consul's format.
         """
-        reports = await self._change_keys(request.token, call)
+        reports = await self._change_keys(request.token, replace(call, skips_failed=request.params.flag("skip-failed")))
         problems = [text for report in reports for text in _problems(report)]
         if problems:
             raise Refused(listed(problems))

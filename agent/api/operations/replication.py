@@ -28,7 +28,7 @@ class RestrictionNotInEffect(TypedDict):
 
 
 class ReplicationChange(TypedDict):
-    """A change that turning on replication would make."""
+    """A change that turning on or resuming replication would make."""
 
     Change: Literal["create", "update", "delete"]
     Kind: str
@@ -54,10 +54,11 @@ class EntryReplication(TypedDict):
     Overrides: list[LocalOverride]
     HiddenRestrictions: list[RestrictionNotInEffect]
     Changes: list[ReplicationChange]
+    Paused: str
 
 
 class EntryReplicationApi:
-    """The endpoints that show and control replication. Both forward to the leader."""
+    """The endpoints that show and control replication. All forward to the leader."""
 
     def __init__(self, ask: Callable[[str, ReplicationCall], Awaitable[ReplicationReport]]) -> None:
         """Create the endpoints. `ask` sends a call to the leader with the given ACL token."""
@@ -78,8 +79,16 @@ class EntryReplicationApi:
                 "/v1/operator/replication",
                 self._put,
                 query=("dry-run",),
-                body=("Enabled",),
+                body=("Enabled", "DropIdentical"),
                 summary="Start or stop replicating config entries from the primary datacenter",
+                answer=EntryReplication,
+            ),
+            Route(
+                "PUT",
+                "/v1/operator/replication/resume",
+                self._resume,
+                query=("dry-run",),
+                summary="Follow a primary that was replaced or restored, with its ACLs and config entries",
                 answer=EntryReplication,
             ),
         )
@@ -88,13 +97,17 @@ class EntryReplicationApi:
         return await self._perform(request, "brief" if request.params.flag("brief") else "status")
 
     async def _put(self, request: ApiRequest) -> ApiResponse:
-        fields = Fields(request.json(), ("Enabled",))
+        fields = Fields(request.json(), ("Enabled", "DropIdentical"))
         if "Enabled" not in fields:
             raise InvalidRequest("The field Enabled is missing; set it to true or false")
         is_dry_run = request.params.flag("dry-run")
         if fields.boolean("Enabled"):
-            return await self._perform(request, "preview" if is_dry_run else "enable")
+            call = ReplicationCall("preview" if is_dry_run else "enable", fields.boolean("DropIdentical"))
+            return json_response(_shape(await self._ask(request.token, call)))
         return await self._perform(request, "status" if is_dry_run else "disable")  # stopping changes no entry
+
+    async def _resume(self, request: ApiRequest) -> ApiResponse:
+        return await self._perform(request, "preview-resume" if request.params.flag("dry-run") else "resume")
 
     async def _perform(self, request: ApiRequest, action: ReplicationAction) -> ApiResponse:
         return json_response(_shape(await self._ask(request.token, ReplicationCall(action))))
@@ -120,6 +133,7 @@ def _shape(report: ReplicationReport) -> EntryReplication:
         "HiddenRestrictions": [{"Kind": one.kind, "Name": one.name, "Text": one.text} for one in report.hidden],
         "Changes": [
             {"Change": one.change, "Kind": one.kind, "Name": one.name, "Source": one.source, "Action": one.action}
-            for one in report.changes
+            for one in (*report.acl_changes, *report.changes)
         ],
+        "Paused": report.pause,
     }

@@ -53,7 +53,7 @@ def _of_datacenter(name: str, cluster: RemoteCluster) -> Finding:
     if cluster.problem:
         fix = (
             "check that its servers run and are reachable on ports 8300 and 8302: mesh members -wan; if it is gone "
-            "for good, remove each of its servers: mesh force-leave -wan NODE"
+            f"for good: mesh operator datacenter remove {cluster.name}"
         )
         return Finding("cluster", name, "failure", text, fix)
     if not cluster.is_trusted:

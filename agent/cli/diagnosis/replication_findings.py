@@ -30,12 +30,17 @@ class EntryReplication(msgspec.Struct, rename="pascal", frozen=True):
     primary_default_intention_policy: str = ""
     overrides: tuple[object, ...] = ()
     hidden_restrictions: tuple[Restriction, ...] = ()
+    paused: str = ""
 
 
 def of_entry_replication(status: EntryReplication) -> Iterator[Finding]:
     """Check that a secondary datacenter follows the primary, and report the primary's denies that it overrides."""
     primary = status.primary_datacenter
-    if primary or status.enabled:
+    if status.paused:
+        text = f"no deny or revocation arrives from {primary}: {status.paused}"
+        fix = "review the changes with `mesh replication resume -dry-run`, or make this datacenter the primary"
+        yield Finding("cluster", "replication", "failure", text, fix)
+    elif primary or status.enabled:
         yield _of_progress(status)
     if hidden := status.hidden_restrictions:
         fix = f"if this is not intended, delete the local entry; then the one of {primary or 'the primary'} applies"

@@ -45,6 +45,8 @@ def members(
     assert isinstance(found, list)
     listed = [m for m in found if isinstance(m, dict) and wanted.search(_STATUS.get(int(str(m["Status"])), ""))]
     if not listed:
+        if wan and not found and not expression:
+            click.echo("Note: only servers are in the WAN pool; on a client, name a server with -http-addr", err=True)
         raise SystemExit(2)
     listed.sort(key=lambda m: (_type(_tags(m)) != "server", str(m["Name"])))
     if output_format == "json":

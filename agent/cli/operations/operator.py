@@ -1,12 +1,13 @@
-"""`mesh operator`: Raft's peers, and autopilot."""
+"""`mesh operator`: Raft's peers, autopilot, and the removal of a datacenter."""
 
 import json
 
 import click
 
-from agent.cli.common.client import Json, connect
+from agent.cli.common.client import CallFailed, Json, connect, segment
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
+from agent.cli.common.terminal import is_interactive
 from agent.cli.operations.usage import usage
 from agent.cli.security.agent_tls import tell_if_open
 
@@ -79,6 +80,43 @@ def transfer_leader(*, node_id: str, **_: object) -> None:
     """Transfer leadership to another server."""
     connect().call("POST", "/v1/operator/raft/transfer-leader", {"id": node_id} if node_id else None)
     click.echo("Success")
+
+
+@operator.group(cls=GoGroup)
+def datacenter() -> None:
+    """Manage the datacenters of a federation."""
+
+
+@datacenter.command("remove")
+@click.argument("name")
+@click.option("-yes", is_flag=True, help="Do not ask for confirmation on a terminal.")
+@api_flags
+def remove_datacenter(*, name: str, yes: bool, **_: object) -> None:
+    """Remove a lost datacenter from all others: its servers, its service instances and the trust in its CAs.
+
+    Its servers must be down. Sidecars that still run there can no longer call any service of the federation.
+    """
+    api = connect()
+    known = api.get("/v1/catalog/datacenters")
+    assert isinstance(known, list)
+    if not yes and is_interactive():
+        click.confirm(f"Stop trusting the agents and services of {name}?", abort=True)
+    is_found, failures = False, []
+    for other in (known[0], *(one for one in known[1:] if one != name)):  # the agent's own is the first
+        try:
+            response = api.attempt("DELETE", f"/v1/operator/datacenter/{segment(name)}", {"dc": str(other)})
+        except CallFailed as error:
+            if other == known[0]:
+                api.fail(str(error))
+            failures.append(f"{other} may still trust {name}: {error}")
+        else:
+            if response.json():
+                is_found = True
+                click.echo(f"Removed {name} from {other}")
+    if failures:
+        api.fail("\n".join((*failures, "Correct that, and run this command again.")))
+    if not is_found:
+        api.fail(f"no datacenter knows {name}: it is misspelled, or was already removed")
 
 
 @operator.group(cls=GoGroup)

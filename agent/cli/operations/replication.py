@@ -1,4 +1,4 @@
-"""`mesh replication status|enable|disable`."""
+"""`mesh replication status|enable|resume|disable`."""
 
 from typing import Any, Final, cast
 
@@ -43,9 +43,13 @@ def status(*, output_format: str, **_: object) -> None:
         ]
         print_columns(lines)
         _print_overrides(found)
+    if output_format != "json" and found.get("Paused"):
+        click.echo(printable(found["Paused"]))
 
 
 def _progress(found: _Status) -> str:
+    if found.get("Paused"):
+        return "paused"
     if found["LastErrorMessage"]:
         return f"failing: {found['LastErrorMessage']}"
     return "waiting for the primary" if found["LagSeconds"] else "up to date"
@@ -54,27 +58,51 @@ def _progress(found: _Status) -> str:
 @replication.command()
 @click.option("-dry-run", is_flag=True, help="Only show what would change.")
 @click.option("-yes", is_flag=True, help="Do not ask for confirmation on a terminal.")
+@click.option("-drop-identical", is_flag=True, help="Delete the overrides that equal the primary's entries.")
 @api_flags
-def enable(*, dry_run: bool, yes: bool, **_: object) -> None:
+def enable(*, dry_run: bool, yes: bool, drop_identical: bool = False, **_: object) -> None:
     """Show what the primary's entries would change in this datacenter, then start replicating them.
 
     The entries that this datacenter has stored stay in effect, as local overrides.
     """
     api = connect()
     plan = cast(_Status, api.put(_PATH, {"dry-run": ""}, body={"Enabled": True}))
-    own, primary = plan["Datacenter"], plan["PrimaryDatacenter"]
-    click.echo(f"Replication from {primary} changes {'these entries' if plan['Changes'] else 'no entry'} in {own}.")
-    if plan["Changes"]:
-        print_table(("Change", "Kind", "Name"), [(one["Change"], *_named(one)) for one in plan["Changes"]])
+    _print_changes(plan)
     _print_overrides(plan)
     if dry_run:
         return
     if not yes and is_interactive():
         click.confirm("Turn on replication?", abort=True)
-    found = cast(_Status, api.put(_PATH, body={"Enabled": True}))
+    found = cast(_Status, api.put(_PATH, body={"Enabled": True, **({"DropIdentical": True} if drop_identical else {})}))
     if found["LastErrorMessage"]:
         api.fail(f"replication is on, but its first attempt failed and is being retried: {found['LastErrorMessage']}")
-    click.echo(f"Replication from {primary} is on: {_progress(found)}")
+    click.echo(f"Replication from {plan['PrimaryDatacenter']} is on: {_progress(found)}")
+
+
+@replication.command()
+@click.option("-dry-run", is_flag=True, help="Only show what would change.")
+@click.option("-yes", is_flag=True, help="Do not ask for confirmation on a terminal.")
+@api_flags
+def resume(*, dry_run: bool, yes: bool, **_: object) -> None:
+    """Follow a primary that was replaced or restored. This first shows the ACLs and entries that would change.
+
+    Replication pauses when the primary has lost data. Resuming deletes what only this datacenter still has, and
+    revives the tokens that were deleted after the primary's backup.
+    """
+    api = connect()
+    plan = cast(_Status, api.put(f"{_PATH}/resume", {"dry-run": ""}))
+    if not plan["Paused"]:
+        click.echo(f"Replication from {plan['PrimaryDatacenter']} is not paused.")
+        return
+    _print_changes(plan)
+    if dry_run:
+        return
+    if not yes and is_interactive():
+        click.confirm("Resume replication?", abort=True)
+    found = cast(_Status, api.put(f"{_PATH}/resume"))
+    if problem := found["Paused"] or found["LastErrorMessage"]:
+        api.fail(f"replication has not caught up: {problem}")
+    click.echo(f"Replication from {plan['PrimaryDatacenter']} has resumed.")
 
 
 @replication.command()
@@ -83,6 +111,13 @@ def disable(**_: object) -> None:
     """Stop replicating. The replicated entries stay in effect, and become local entries."""
     found = cast(_Status, connect().put(_PATH, body={"Enabled": False}))
     click.echo(f"Replication is off. All entries in {found['Datacenter']} are now its own.")
+
+
+def _print_changes(plan: _Status) -> None:
+    own, primary = plan["Datacenter"], plan["PrimaryDatacenter"]
+    click.echo(f"Replication from {primary} changes {'these entries' if plan['Changes'] else 'no entry'} in {own}.")
+    if plan["Changes"]:
+        print_table(("Change", "Kind", "Name"), [(one["Change"], *_named(one)) for one in plan["Changes"]])
 
 
 def _print_overrides(found: _Status) -> None:

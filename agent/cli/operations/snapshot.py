@@ -99,6 +99,12 @@ def restore(*, file: Path, **_: object) -> None:
     after = api.aside(ACL_MODE)
     if before and isinstance(after, dict) and after != before:
         click.echo(f"This cluster now has the snapshot's ACL mode and tokens. {acl_summary(after)}", err=True)
+    datacenters = api.aside("/v1/catalog/datacenters")
+    if isinstance(datacenters, list) and len(datacenters) > 1:
+        text = (
+            "if this is the primary datacenter, each secondary whose ACLs or config entries differ pauses replication"
+        )
+        click.echo(f"Note: {text}. Run `mesh replication resume` there.", err=True)
 
 
 @snapshot.command(cls=GoCommand)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import click
 
 from agent.cli.acl.output import row_of
-from agent.cli.common.client import Api, CallFailed, Json, connect
+from agent.cli.common.client import Api, CallFailed, Json, Params, connect
 from agent.cli.common.flags import GoCommand, api_flags
 from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of, uncertified
 
@@ -29,6 +29,7 @@ class _Renewal(NamedTuple):
 
     has_generated_root: bool
     gossip_keys: tuple[str, ...]
+    keyring_params: Params | None = None
 
     def __repr__(self) -> str:  # without the keys
         return f"_Renewal(has_generated_root={self.has_generated_root})"
@@ -40,7 +41,9 @@ def _say(text: str) -> None:
 
 
 @click.command("renew-secrets", cls=GoCommand)
-@click.option("-force", is_flag=True, help="Proceed even if agents are down. They will not get the new gossip key.")
+@click.option(
+    "-force", is_flag=True, help="Proceed even if agents or datacenters are down. They miss the new gossip key."
+)
 @api_flags
 def renew_secrets(*, force: bool, **_: object) -> None:
     """Replace the service CA's root certificate and the gossip keys, without interrupting traffic.
@@ -83,16 +86,20 @@ def _plan_renewal(api: Api, tls: dict[str, Json], *, otherwise: str) -> _Renewal
         return _Renewal(has_generated_root, ())
     revoked = tls["Revoked"] if isinstance(tls["Revoked"], list) else []
     members = rows_of(tls["Members"])
-    down = [str(one["Node"]) for one in members if one["Status"] == "failed" and one["Node"] not in revoked]
+    down = [one for one in members if one["Status"] == "failed" and one["Node"] not in revoked]
     if down and otherwise:
+        names = ", ".join(str(one["Node"]) for one in down[:_NAMES_SHOWN])
+        is_remote = any(one["Datacenter"] != members[0]["Datacenter"] for one in down)  # the local agents come first
+        wan = " (on a server and with -wan for those of another datacenter)" if is_remote else ""
         raise CallFailed(
-            f"these agents are down and would miss the new gossip key: {', '.join(down[:_NAMES_SHOWN])}. Start them, "
-            f"remove them with `mesh force-leave`, or use {otherwise}."
+            f"these agents are down and would miss the new gossip key: {names}. Start them, remove them with "
+            f"`mesh force-leave`{wan}, or use {otherwise}."
         )
     if _acl_mode(api) == "deny" and not _may_write(api, "keyring"):
         raise CallFailed("replacing the gossip keys needs a token with keyring:write.")
-    pools = rows_of(api.attempt("GET", KEYRING).json())
-    return _Renewal(has_generated_root, tuple(sorted({key for pool in pools for key in row_of(pool["Keys"])})))
+    params = None if otherwise else {"skip-failed": ""}
+    pools = rows_of(api.attempt("GET", KEYRING, params).json())
+    return _Renewal(has_generated_root, tuple(sorted({key for pool in pools for key in row_of(pool["Keys"])})), params)
 
 
 def _renew(api: Api, renewal: _Renewal) -> None:
@@ -106,11 +113,12 @@ def _renew(api: Api, renewal: _Renewal) -> None:
         return
     new = b64encode(secrets.token_bytes(32)).decode()
     for method in ("POST", "PUT"):  # every member installs the key before any member uses it
-        api.attempt(method, KEYRING, body={"Key": new})
+        api.attempt(method, KEYRING, renewal.keyring_params, body={"Key": new})
     for key in renewal.gossip_keys:
-        api.attempt("DELETE", KEYRING, body={"Key": key})
+        api.attempt("DELETE", KEYRING, renewal.keyring_params, body={"Key": key})
     _say("==> Gossip has a new key. Running agents store it in data_dir and ignore `encrypt` from now on.")
-    _say("    `mesh keyring -list` shows it, for agents that are stopped now or that join without a join token.")
+    command = "mesh keyring -list -local-only" if renewal.keyring_params else "mesh keyring -list"
+    _say(f"    `{command}` shows it, for agents that are stopped now or that join without a join token.")
 
 
 @click.command("secure", cls=GoCommand)

@@ -1,27 +1,26 @@
-"""The operator's requests about replication: its status, a preview, and turning it on or off."""
+"""The operator's requests about replication: its status, previews, turning it on or off, and resuming it."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
 
-from agent.leader.replication.follower import EntryFollower
+from agent.leader.replication.follower import EntryFollower, in_thread
+from agent.leader.replication.follower import ResultT as ResultT
+from agent.leader.token_copies import TokenCopies
 from agent.rpc.replication_calls import ReplicationCall, ReplicationReport
 from mesh.acl.entries import may_read
 from mesh.acl.rights import Rights
 from mesh.errors import DatacenterAway, Refused
-from mesh.model.command import ReplicationSet
+from mesh.model.command import EntriesApply, IntentionDelete, ReplicationSet
 from mesh.state import overrides
-from mesh.state.replica_batches import commands_of
 from mesh.state.store import Store
 
 FIRST_BATCH_S: Final = 10.0  # `enable` waits this long for the primary's entries
 PREVIEW_S: Final = 25.0  # within the timeout of the command line
-_THREADS: Final = trio.CapacityLimiter(1)
-
-ResultT = TypeVar("ResultT")
 
 
 class ReplicationControl:
@@ -31,6 +30,7 @@ class ReplicationControl:
         self,
         store: Store,
         follower: EntryFollower,
+        tokens: TokenCopies,
         verify: Callable[[], Awaitable[None]],
         rights: Callable[[ReplicationCall], Awaitable[Rights]],
         *,
@@ -40,6 +40,7 @@ class ReplicationControl:
         """Create the handler. `verify` raises unless this server leads, and `rights` resolves the caller's token."""
         self._store = store
         self._follower = follower
+        self._tokens = tokens
         self._verify = verify
         self._rights = rights
         self._datacenter = datacenter
@@ -51,23 +52,39 @@ class ReplicationControl:
         follower, state = self._follower, self._store.replicas.state
         if call.action == "brief":
             return ReplicationReport(datacenter=self._datacenter, primary=follower.primary, mode=state.mode)
-        if call.action in ("preview", "enable") and not follower.primary:
+        if call.action not in ("status", "disable") and not follower.primary:
             raise Refused(
                 f"datacenter {self._datacenter} is not a secondary: run this in one whose `primary_datacenter` names "
                 "another datacenter"
             )
-        if call.action == "enable":
+        rights = await self._rights(call)  # now, because resuming may delete the caller's token
+        if call.action == "resume":
+            with trio.move_on_after(FIRST_BATCH_S):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(follower.pause.resume)
+                    nursery.start_soon(self._tokens.pause.resume)
+        elif call.action == "enable":
             await follower.commit(ReplicationSet("initial" if state.mode == "initial" else "on"))
             with trio.move_on_after(FIRST_BATCH_S):
                 await follower.attempted()
+            if call.drops_identical:
+                await self._drop_identical()
         elif call.action == "disable" and (follower.primary or state.is_enabled):
             await follower.commit(ReplicationSet("off"))
         report = self._status()
-        if call.action == "preview":
-            report = await self._preview(report)
+        if call.action in ("preview", "preview-resume"):
+            report = await self._preview(report, of_resume=call.action == "preview-resume")
         elif self._store.replicas.rows:
-            report = await _in_thread(partial(_with_overrides, report, overrides.entries_copy(self._store)))
-        return _visible(report, await self._rights(call))
+            report = await in_thread(partial(_with_overrides, report, overrides.entries_copy(self._store)))
+        return _visible(report, rights)
+
+    async def _drop_identical(self) -> None:
+        """Delete the overrides that have no effect now, and would hide the primary's later changes."""
+        for one in await in_thread(partial(overrides.overrides, overrides.entries_copy(self._store))):
+            if one.is_identical:
+                entry = EntriesApply((), deleted=((one.kind, one.name),))
+                with suppress(Refused):  # it has an owner, and stays in the list of overrides
+                    await self._follower.commit(IntentionDelete(one.source, one.name) if one.source else entry)
 
     def _status(self) -> ReplicationReport:
         follower, table = self._follower, self._store.replicas
@@ -77,6 +94,7 @@ class ReplicationControl:
             mode=table.state.mode,
             entries=len(table.rows),
             intention_default=self._store.intention_default,
+            pause=self._tokens.pause.reason or follower.pause.reason,
         )
         if not (table.state.is_enabled and follower.primary):
             return report
@@ -90,25 +108,17 @@ class ReplicationControl:
             primary_intention_default=follower.primary_intention_default,
         )
 
-    async def _preview(self, report: ReplicationReport) -> ReplicationReport:
-        """Apply the primary's batches to a copy of the state, and report the result."""
-        before, after = overrides.entries_copy(self._store), overrides.entries_copy(self._store)
-        index = max(self._store.config.index, self._store.intentions.index) + 1
-        after.apply(index, ReplicationSet("on"), set())
+    async def _preview(self, report: ReplicationReport, *, of_resume: bool) -> ReplicationReport:
+        """Add the changes that turning on or resuming replication would make."""
         with trio.move_on_after(PREVIEW_S):
-            while True:
-                batch = await self._follower.fetch(after, None)
-                for command in commands_of(after, batch):
-                    await _in_thread(partial(after.apply, index, command, set()))
-                if batch.cursor is not None:
-                    changes = await _in_thread(partial(overrides.planned_changes, before, after))
-                    report = replace(report, changes=changes, primary_intention_default=batch.intention_default)
-                    return await _in_thread(partial(_with_overrides, report, after))
+            if of_resume and self._tokens.pause.reason:
+                report = replace(report, acl_changes=await self._tokens.preview())
+            if of_resume and not self._follower.pause.reason:
+                return report
+            after, changes, default = await self._follower.preview()
+            report = replace(report, changes=changes, primary_intention_default=default)
+            return await in_thread(partial(_with_overrides, report, after))
         raise DatacenterAway(f"datacenter {report.primary} did not send its entries within {PREVIEW_S:g} s")
-
-
-async def _in_thread(compute: Callable[[], ResultT]) -> ResultT:
-    return await trio.to_thread.run_sync(compute, abandon_on_cancel=True, limiter=_THREADS)
 
 
 def _with_overrides(report: ReplicationReport, store: Store) -> ReplicationReport:

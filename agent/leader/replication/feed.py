@@ -56,7 +56,8 @@ class EntryFeed:
         store, cursor = self._store, self._cursor()
         if not store.cluster_id:
             raise NoLeader(f"datacenter {self._datacenter} is still initializing; try again")
-        empty = Batch(Primary(self._datacenter, store.cluster_id), requires_tokens(store), store.intention_default)
+        primary = Primary(self._datacenter, store.cluster_id, store.restore_id)
+        empty = Batch(primary, requires_tokens(store), store.intention_default)
         if call.cursor is None:
             keys, held = all_keys(store), frozenset(call.digests)
         elif call.cursor.epoch == cursor.epoch and (changed := changed_keys(store, call.cursor.index)) is not None:

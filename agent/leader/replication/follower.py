@@ -4,19 +4,25 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 import trio
+from msgspec.structs import replace
 
+from agent.leader.replication.pause import Pause
 from agent.rpc.failures import is_unknown_to_server
 from agent.rpc.replication_calls import EntryBatchCall
 from agent.state.watches import Watches
 from agent.system.backoff import backoff_s
 from mesh.errors import DatacenterAway, MeshError, Refused, TooNew
 from mesh.model.command import Command, CommandResult, Rejected, ReplicationSet
+from mesh.model.formats import knows
 from mesh.model.intention import IntentionAction
-from mesh.model.replication import Batch, Cursor
+from mesh.model.replication import Batch, Cursor, PlannedChange
+from mesh.state import overrides
 from mesh.state.config import EntryKey
+from mesh.state.divergence import is_restored, require_no_changes
 from mesh.state.replica_batches import commands_of, require_acceptable, require_nothing_omitted, require_same_cluster
 from mesh.state.store import Store
 from mesh.state.watch import REPLICATION
@@ -27,6 +33,22 @@ RETRY_S_MIN, RETRY_S_MAX = 0.05, 2.0
 RESPONSE_S: Final = 8.0  # beyond the long poll; a cut link resets no connection
 COMPARISON_S: Final = 60.0
 HEARTBEAT_SLACK_S: Final = 1.0  # a heartbeat may be this late before it counts as lag
+_THREADS: Final = trio.CapacityLimiter(1)
+
+ResultT = TypeVar("ResultT")
+
+
+class Preview(NamedTuple):
+    """A copy of the entries after replication, its differences from those in effect, and the primary's default."""
+
+    store: Store
+    changes: tuple[PlannedChange, ...]
+    intention_default: IntentionAction
+
+
+async def in_thread(compute: Callable[[], ResultT]) -> ResultT:
+    """Run a comparison of entries without blocking the event loop."""
+    return await trio.to_thread.run_sync(compute, abandon_on_cancel=True, limiter=_THREADS)
 
 
 class EntryFollower:
@@ -58,6 +80,7 @@ class EntryFollower:
         self._attempted_index = 0  # the `set_index` under which the last attempt ended
         self.primary = "" if self._is_primary else configured
         self.problem = ""
+        self.pause = Pause()
         self.index = 0
         self.succeeded_at: float | None = None
         self.primary_intention_default: IntentionAction | None = None
@@ -127,11 +150,12 @@ class EntryFollower:
                     await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
         finally:
             self._began_at = None
+            self.pause.clear()
 
     async def _take_batch(self) -> bool:
         """Fetch and commit one batch. Return True if it was complete."""
         batch = await self.fetch(self._store, self._cursor)
-        require_same_cluster(self._store, batch)
+        await self.pause.require_none(batch.primary, partial(self._require_continuous, batch))
         self._cursor = None  # if a commit fails, only a comparison can tell what is stored
         for command in commands_of(self._store, batch, self._bootstrapped):
             await self.commit(command)
@@ -139,6 +163,25 @@ class EntryFollower:
         self._cursor, self.primary_intention_default = batch.cursor, batch.intention_default
         self.index = batch.cursor.index if batch.cursor else self.index
         return batch.cursor is not None
+
+    async def _require_continuous(self, batch: Batch) -> None:
+        require_same_cluster(self._store, batch)
+        if is_restored(self._store.replicas.state.primary, batch.primary):
+            preview = await self.preview()
+            require_no_changes(batch.primary, len(preview.changes), "config entries and intentions")
+
+    async def preview(self) -> Preview:
+        """Apply the primary's batches to a copy of the state, and return the result."""
+        before, after = overrides.entries_copy(self._store), overrides.entries_copy(self._store)
+        index = max(self._store.config.index, self._store.intentions.index) + 1
+        after.apply(index, ReplicationSet("on"), set())
+        while True:
+            batch = await self.fetch(after, None)
+            for command in commands_of(after, batch):
+                await in_thread(partial(after.apply, index, command, set()))
+            if batch.cursor is not None:
+                changes = await in_thread(partial(overrides.planned_changes, before, after))
+                return Preview(after, changes, batch.intention_default)
 
     async def fetch(self, store: Store, cursor: Cursor | None) -> Batch:
         """Return the primary's changes after `cursor`, or without one its differences from the replicas in `store`."""
@@ -156,7 +199,9 @@ class EntryFollower:
                 raise Refused(f"{self.primary} runs an earlier release of Mesh: upgrade its servers") from None
             raise
         require_acceptable(self._store, batch)
-        return batch
+        if knows(self._store.formats, "Primary.restore_id"):
+            return batch
+        return replace(batch, primary=replace(batch.primary, restore_id=""))
 
     async def commit(self, command: Command) -> None:
         """Commit a command on this leader. Raises Refused if it has no effect."""
@@ -180,5 +225,6 @@ class EntryFollower:
         if not problem:
             self.succeeded_at = trio.current_time()
         self.problem, self._attempted_index = problem, set_index
+        self.pause.note_attempt()
         self._attempted.set()
         self._attempted = trio.Event()

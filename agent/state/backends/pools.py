@@ -1,7 +1,8 @@
 """Gossip operations that a server performs for RPC callers: user events, keyring changes and coordinates."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -58,6 +59,13 @@ class Pools:
         ]
         return self._datacenter, *nearest_first(self._wan.coordinate(), others)
 
+    async def prune_wan(self, names: Iterable[str]) -> None:
+        """Remove failed servers from the WAN pool."""
+        async with trio.open_nursery() as nursery:
+            for name in names:
+                assert self._wan is not None, "only the WAN pool has servers of other datacenters"
+                nursery.start_soon(partial(self._wan.force_leave, name, prune=True))
+
     async def change_keys(self, call: KeyringCall, servers: Datacenter) -> tuple[KeyringReport, ...]:
         """Run a gossip keyring operation, such as installing a key, in the WAN pool and in every datacenter's LAN pool.
 
@@ -76,6 +84,9 @@ class Pools:
                 found[datacenter] = (KeyringReport(is_wan=False, datacenter=datacenter, problem=str(error)),)
 
         datacenters = self.datacenters()
+        if call.skips_failed and self._wan is not None:
+            alive = {member.tags.get("dc") for member in self._wan.members() if member.status == "alive"}
+            datacenters = tuple(name for name in datacenters if name in alive)
         async with trio.open_nursery() as nursery:
             for datacenter in datacenters:
                 nursery.start_soon(change, datacenter)

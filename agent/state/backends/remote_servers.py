@@ -14,6 +14,7 @@ from agent.state.backends.formats import require_known_by_living
 from agent.telemetry import Metrics
 from mesh.errors import DatacenterAway, OutcomeUnknown, UnknownDatacenter, Unreachable
 from mesh.gossip.events import GossipEvent, MemberEvent, MemberFailed
+from mesh.model.acl import AclSource
 from mesh.model.command import AclCopy
 
 SEARCH_S = 5.0  # time to find a responsive server; one attempt can use all of it, since a dead host sends no reset
@@ -82,7 +83,7 @@ class RemoteServers:
             )
         asked = CALLS.decode(call.body)
         if isinstance(asked, ApplyCall | AclNewsCall):  # a server that supports AclCopy also supports AclNewsCall
-            command = asked.command if isinstance(asked, ApplyCall) else AclCopy(asked.known)
+            command = asked.command if isinstance(asked, ApplyCall) else AclCopy(AclSource())
             require_known_by_living(command, servers)
         body = CALLS.encode(replace(call, forwarded=True))
         self._metrics.count("consul.rpc.cross-dc")

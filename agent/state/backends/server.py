@@ -58,7 +58,7 @@ from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, ELSEWHERE
 from mesh.acl.commands import writer_of
 from mesh.acl.rights import ALL_RIGHTS, Rights, only_in
-from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter, UnknownToken
+from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
 from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions, ReadPeer
 
@@ -324,12 +324,18 @@ class ServerBackend(AskingBackend):
         return elsewhere if self._speaker.token is None else elsewhere.on_behalf(self._speaker.token)
 
     async def _call_elsewhere(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
+        """Send a call to another datacenter. As in Consul, a local token stays here, and the caller is anonymous."""
+        asked = CALLS.decode(call.body)
+        if not self._guard.is_local(asked.asker):
+            return await self._remote.call(call, timeout_s=timeout_s, repeatable=repeatable)
+        call = replace(call, body=CALLS.encode(asked.said_by(replace(asked.asker, token=""))))
         try:
             return await self._remote.call(call, timeout_s=timeout_s, repeatable=repeatable)
-        except UnknownToken:
-            if self._guard.is_local(CALLS.decode(call.body).asker):
-                raise only_in(self._datacenter) from None
-            raise
+        except PermissionDenied as error:
+            reason = str(error).removeprefix("Permission denied: ")
+            raise PermissionDenied(
+                f"{only_in(self._datacenter)}, so {call.datacenter} treats the request as anonymous: {reason}"
+            ) from None
 
     # -- calls from other agents
 

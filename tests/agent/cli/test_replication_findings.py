@@ -17,6 +17,7 @@ def findings(primary="dc1", *, enabled=True, **fields):
         ({"enabled": False, "disabled": True}, "well", "turned off"),
         ({"lag_seconds": 12.0}, "warning", "lag by 12 s"),
         ({"lag_seconds": 600.0, "last_error_message": "No path to datacenter"}, "failure", "600 s: No path"),
+        ({"enabled": False, "paused": "dc1 is now a different cluster"}, "failure", "mesh replication resume"),
         ({"primary": ""}, "warning", "the leader has no primary_datacenter"),
     ],
 )

@@ -1,12 +1,19 @@
 """A leader imports the trust bundle, the gateways and the watched services of another datacenter."""
 
+import zlib
+
+import pytest
 import trio
 
 from agent.gossip.servers import CLUSTER_TAG
+from agent.rpc.calls import KeyringCall
+from agent.rpc.import_calls import RemoveDatacenterCall
+from mesh.errors import Refused
 from mesh.model.catalog import Node, Proxy, Service
-from mesh.model.command import Deregister, Register
+from mesh.model.command import Deregister, Register, RestoreChunk, RestoreEnd
 from mesh.model.query import ListImportedHealth, StandingRead
 from mesh.model.remotes import GatewayAddress, Origin
+from mesh.state import snapshot
 from tests.support.agents.clusters import until, world
 from tests.support.host.deadlines import DEADLINE_S
 
@@ -84,3 +91,42 @@ async def test_a_second_cluster_with_a_datacenters_name_is_reported_and_never_tr
         await west.kill()
         await until(lambda: "than the unreachable west.west" in table.clusters[WEST].problem)
         assert table.clusters[WEST].roots_pem == roots
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_lost_datacenter_is_removed_with_both_of_its_cas_and_no_restore_brings_it_back(restarts, tmp_path):
+    async with world(expect=1) as east, world(expect=1) as other:
+        server = await east.start_server("east", tmp_path, wan_port=0)
+        west = await other.start_server("west", wan_port=0, datacenter="west")
+        await server.cluster.wan.gossip.join(["{}:{}".format(*west.cluster.wan.gossip.address)])
+        store = server.cluster.store
+        await until(lambda: WEST in store.remotes.clusters and store.remotes.clusters[WEST].roots_pem)
+        await until(lambda: "west" in store.agent_tls.datacenters)
+        for name, reason in (("west", "its server west.west is alive"), ("dc1", "cannot remove itself")):
+            with pytest.raises(Refused, match=reason):
+                await server.backend.ask(RemoveDatacenterCall(name))
+        backup = zlib.compress(b"".join(snapshot.capture(store, as_backup=True)()))
+        await west.kill()
+        if restarts:
+            await server.kill()
+            server = await east.start_server("east", tmp_path, wan_port=0)
+            store = server.cluster.store
+        await until(lambda: WEST in store.remotes.clusters and "none of its" in store.remotes.clusters[WEST].problem)
+
+        assert await server.backend.ask(RemoveDatacenterCall("west"))
+        await server.write(RestoreChunk("id", 0, backup), RestoreEnd("id", len(backup)))
+        assert (store.remotes.clusters, store.agent_tls.datacenters) == ({}, {})
+        assert server.cluster.pools.datacenters() == ("dc1",)
+        assert not await server.backend.ask(RemoveDatacenterCall("west"))
+
+
+async def test_a_keyring_operation_can_skip_a_datacenter_that_is_down():
+    async with world(expect=1) as east, world(expect=1) as other:
+        server = await east.start_server("east", wan_port=0, gossip_key=bytes(32))
+        west = await other.start_server("west", wan_port=0, datacenter="west", gossip_key=bytes(32))
+        await server.cluster.wan.gossip.join(["{}:{}".format(*west.cluster.wan.gossip.address)])
+        await west.kill()
+        await until(lambda: any(one.status == "failed" for one in server.cluster.wan.gossip.members()))
+        for skips_failed, failing in ((False, ["west"]), (True, [])):
+            reports = await server.backend.ask(KeyringCall("list-keys", skips_failed=skips_failed))
+            assert [one.datacenter for one in reports if one.problem] == failing

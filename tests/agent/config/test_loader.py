@@ -284,7 +284,7 @@ def test_bootstrap_means_one_expected_server(tmp_path: Path) -> None:
          "agent.json:1: acl.down_policy: 'x' is not one of allow, deny, extend-cache, async-cache"),
         ({"acl": {"default_policy": "x"}}, "agent.json:1: acl.default_policy: 'x' is neither allow nor deny"),
         ({"ports": {"https": 8501}}, "agent.json:1: ports.https: needs tls.https.cert_file and "
-         "tls.https.key_file, or those of tls.defaults"),
+         "tls.https.key_file, or those of tls.defaults, or auto_encrypt.tls"),
         ({"tls": {"internal_rpc": {"verify_outgoing": True}}},
          "agent.json:1: tls.internal_rpc.verify_outgoing: needs tls.internal_rpc.ca_file or ca_path to verify "
          "other agents"),

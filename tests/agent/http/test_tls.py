@@ -8,13 +8,16 @@ import trio
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from agent.config.values import TlsListener
+from agent.config.values import AgentConfig, Ports, TlsListener
 from agent.http.request import ApiResponse, Route, json_response
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
-from agent.http.tls import https_context
+from agent.http.tls import HttpsContexts, https_context
+from agent.rpc.calls import AgentTlsCall, RotateAuthority, ShowAgentTls
 from agent.system.runtime import Runtime
+from mesh.ca.agents import is_signed_by, load_pem
 from mesh.errors import ConfigError
+from tests.support.agents.clusters import until, world
 from tests.support.state.api_server import read_answer
 
 CA = "consul-agent-ca.pem"
@@ -41,12 +44,12 @@ def client(*, certificate: bool) -> ssl.SSLContext:
     return context
 
 
-async def ask(server: HttpServer, context: ssl.SSLContext) -> tuple[bytes, int]:
+async def ask(server: HttpServer, context: ssl.SSLContext, name: str = "localhost") -> tuple[bytes, int]:
     """The beginning of the answer, or what an alert says in its place, and the serial number of the server's
     certificate.
     """
     tcp = await trio.open_tcp_stream(*server.addresses[0])
-    async with trio.SSLStream(tcp, context, server_hostname="localhost", https_compatible=True) as stream:
+    async with trio.SSLStream(tcp, context, server_hostname=name, https_compatible=True) as stream:
         await stream.send_all(b"GET /x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
         serial = int(stream.getpeercert()["serialNumber"], 16)
         try:
@@ -127,3 +130,20 @@ def test_a_folder_of_authorities_counts_whole_and_bad_files_are_named(folder):
         https_context(listener(verify_incoming=True, ca_path=str(authorities)))
     with pytest.raises(ConfigError, match=r"cannot use nowhere\.pem"):
         https_context(listener("nowhere"))
+
+
+async def test_auto_encrypt_serves_the_agents_own_certificate_and_follows_a_rotation(nursery):
+    async with world(expect=1) as agents:
+        leader = await agents.start_server("server")
+        port = (await agents.start_client("client")).cluster.port
+        config = AgentConfig(node_name="client", auto_encrypt_tls=True, ports=Ports(https=8501))
+        listens = (TcpListen("ports.https", "127.0.0.1", 0, await HttpsContexts(port, None).build(config)),)
+        server = HttpServer([Route("GET", "/x", lambda _: json_response(1))], listens, HttpSettings(), Runtime())
+        await server.listen()
+        nursery.start_soon(server.run)
+        await until(lambda: port.shown.is_certified)
+        for action in (ShowAgentTls(), RotateAuthority()):
+            root = (await leader.backend.ask(AgentTlsCall(action))).roots[:1]
+            await until(lambda root=root: is_signed_by(load_pem(port.shown.chain_pem), root))
+            for name in ("localhost", "127.0.0.1", "client.dc1.consul"):
+                assert (await ask(server, ssl.create_default_context(cadata=root[0]), name))[0] == b"HTTP/1.1 200 OK"

@@ -11,6 +11,7 @@ import trio
 from agent.leader.replication.control import ReplicationControl
 from agent.leader.replication.feed import EntryFeed
 from agent.leader.replication.follower import EntryFollower
+from agent.leader.token_copies import TokenCopies
 from agent.rpc.calls import CALLS, decode_result, encode_result
 from agent.rpc.failures import unknown_to_server
 from agent.rpc.replication_calls import ReplicationCall
@@ -21,12 +22,14 @@ from mesh.model.acl import AclMode, Rule
 from mesh.model.command import (
     COMMAND_CODEC,
     AclModeSet,
+    ConfigEntrySet,
     FormatsBegin,
     IntentionDelete,
     IntentionUpsert,
     RestoreChunk,
     RestoreEnd,
 )
+from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
 from mesh.state import replica_batches, snapshot
@@ -106,9 +109,9 @@ class Leader:
         self.feed = EntryFeed(
             self.store, self._watches, verify, _EPOCHS.__next__, datacenter=self.name, primary=follower.primary
         )
-        self._control = ReplicationControl(
-            self.store, follower, verify, self._rights, datacenter=self.name, unix_time_s=trio.current_time
-        )
+        clock = {"datacenter": self.name, "unix_time_s": trio.current_time}
+        tokens = TokenCopies(self.store, self._watches, None, None, random.Random(1), name=self.name, **clock)
+        self._control = ReplicationControl(self.store, follower, tokens, verify, self._rights, **clock)
         await follower.begin()
         self.store.roots.cluster_id = self._cluster_id
 
@@ -118,8 +121,16 @@ class Leader:
 
         self._nursery.start_soon(run, self._term)
 
-    async def operate(self, action="status"):
-        return await self._control.answer(ReplicationCall(action))
+    async def operate(self, action="status", **fields):
+        return await self._control.answer(ReplicationCall(action, **fields))
+
+    def backup(self):
+        return zlib.compress(b"".join(snapshot.capture(self.store, as_backup=True)()))
+
+    def restore(self, backup):
+        restore_id = next(_EPOCHS)
+        self.write(RestoreChunk(restore_id, 0, backup))
+        self.write(RestoreEnd(restore_id, len(backup)))
 
     def actions(self):
         return {one.source: one.action for one in self.store.intentions.all()}
@@ -173,18 +184,63 @@ async def test_both_sides_write_during_a_cut_of_ten_minutes_and_converge(remembe
         assert (report.problem, report.lag_s, len(report.hidden)) == ("", 0, 1)
 
 
-async def test_elections_and_a_restore_in_the_primary_need_no_manual_step(autojump_clock):
+async def test_elections_and_a_restore_that_loses_no_entry_need_no_manual_step(autojump_clock):
     async with datacenters() as (primary, secondary, _):
-        backup = zlib.compress(b"".join(snapshot.capture(primary.store, as_backup=True)()))
         for site in (primary, secondary):
             await site.lead(primary)
             primary.write(deny(f"after-{site.name}"))
             await trio.sleep(1)
             assert secondary.actions() == primary.actions()
-        primary.write(RestoreChunk("id", 0, backup))
-        primary.write(RestoreEnd("id", len(backup)))
+        primary.restore(primary.backup())
         await trio.sleep(1)
-        assert secondary.actions() == {"first": "deny"}
+        primary.write(deny("after-restore"))
+        await trio.sleep(1)
+        assert (secondary.actions(), secondary.follower.problem) == (primary.actions(), "")
+
+
+async def test_a_restored_primary_lifts_no_deny_until_each_restore_is_accepted(autojump_clock):
+    async with datacenters() as (primary, secondary, _):
+        backup = primary.backup()
+        for _ in range(2):
+            primary.write(deny("late"))
+            await trio.sleep(1)
+            primary.restore(backup)
+            await trio.sleep(30)
+            await secondary.lead(primary)
+            await trio.sleep(30)
+            assert secondary.actions() == {"first": "deny", "late": "deny"}
+            plan = await secondary.operate("preview-resume")
+            assert "dc1 went back to an earlier state" in plan.pause
+            assert [(one.change, one.source) for one in plan.changes] == [("delete", "late")]
+            report = await secondary.operate("resume")
+            assert (report.pause, report.problem, secondary.actions()) == ("", "", {"first": "deny"})
+
+
+async def test_a_primary_that_is_rebuilt_from_a_current_backup_is_followed_again(autojump_clock):
+    async with datacenters() as (primary, secondary, nursery):
+        secondary.upstream = rebuilt = Leader(nursery, "dc1", "another")
+        await rebuilt.lead(rebuilt)
+        await trio.sleep(30)
+        assert "different cluster" in (await secondary.operate()).pause
+        rebuilt.restore(primary.backup())
+        await trio.sleep(5)
+        rebuilt.write(deny("late"))
+        await trio.sleep(1)
+        assert ((await secondary.operate()).pause, secondary.actions()) == ("", {"first": "deny", "late": "deny"})
+
+
+async def test_identical_overrides_can_be_dropped_so_that_later_denies_arrive(autojump_clock):
+    async with datacenters(is_new=False) as (primary, secondary, _):
+        entry = ConfigEntrySet(ConfigEntry("service-defaults", "db", {"Protocol": "http"}))
+        for site, action in ((primary, "deny"), (secondary, "allow")):
+            for command in (entry, deny("same", "allow"), deny("other", action)):
+                site.write(command)
+        report = await secondary.operate("enable", drops_identical=True)
+        assert [one.source for one in report.overrides] == ["other"]
+        primary.write(deny("same"))
+        await trio.sleep(1)
+        assert secondary.actions() == {"first": "deny", "same": "deny", "other": "allow"}
+        assert secondary.store.config.get("service-defaults", "db").is_replicated
 
 
 async def test_an_existing_secondary_changes_only_when_it_opts_in(autojump_clock):

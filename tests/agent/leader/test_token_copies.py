@@ -1,5 +1,7 @@
 """Tokens of the primary datacenter in another one: two clusters of real servers on loopback."""
 
+import uuid
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -8,15 +10,30 @@ import pytest
 import trio
 
 from agent.rpc.calls import AclCopyCall, FirstTokenCall, LoginCall, LogoutCall
+from agent.rpc.replication_calls import ReplicationCall
 from mesh.errors import AclDisabled, DatacenterAway, PermissionDenied, Refused, UnknownToken
-from mesh.model.acl import GLOBAL_MANAGEMENT, AclAuthMethod, AclBindingRule, AclMode, AclPolicy, AclToken, Grants, Rule
-from mesh.model.command import AclDelete, AclModeSet, AclSet, Applied, KvSet
+from mesh.model.acl import (
+    ANONYMOUS_ACCESSOR,
+    ANONYMOUS_SECRET,
+    GLOBAL_MANAGEMENT,
+    AclAuthMethod,
+    AclBindingRule,
+    AclMode,
+    AclPolicy,
+    AclToken,
+    Grants,
+    Rule,
+)
+from mesh.model.command import AclDelete, AclModeSet, AclSet, Applied, KvSet, RestoreChunk, RestoreEnd
 from mesh.model.query import GetKv, ListAcl, ReadOptions
+from mesh.state import snapshot
 from tests.support.agents.clusters import Running, until, world
 from tests.support.credentials import issuers
+from tests.support.host.deadlines import DEADLINE_S
 
 ADMIN = "11111111-0000-4000-8000-000000000000"
 APP = "22222222-0000-4000-8000-000000000000"
+LATE = "55555555-0000-4000-8000-000000000000"
 DENY = AclModeSet(AclMode("deny", "deny"))
 
 
@@ -127,7 +144,7 @@ async def test_a_server_that_has_just_begun_to_lead_asks_the_primary_before_it_s
         assert isinstance(await other.backend.on_behalf(ADMIN).apply(AclSet(policy())), Applied)
 
 
-async def test_a_local_token_counts_in_its_own_datacenter_only():
+async def test_a_local_token_counts_as_anonymous_in_another_datacenter():
     async with two_datacenters() as (primary, other):
         for agent, secret, own, away in (
             (primary, "44444444-0000-4000-8000-000000000001", "dc1", "dc2"),
@@ -136,8 +153,10 @@ async def test_a_local_token_counts_in_its_own_datacenter_only():
             token = AclToken(secret, secret, grants=Grants(("app",)), is_local=True)
             await agent.backend.on_behalf(ADMIN).apply(AclSet(token))
             assert await may_write(agent, secret, own)
-            with pytest.raises(PermissionDenied, match=f'This is a local token in datacenter "{own}"'):
+            with pytest.raises(PermissionDenied, match=f'This is a local token in datacenter "{own}", so {away}'):
                 await agent.backend.on_behalf(secret).in_datacenter(away).apply(KvSet("app/k"))
+        await primary.write(AclSet(AclToken(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, grants=Grants(("app",)))))
+        assert await may_write(other, secret, "dc1")
         await other.write(AclSet(AclPolicy("mine", "mine")))  # as from before there was a primary
         with pytest.raises(Refused, match="policy mine exists only in datacenter dc2"):
             await other.backend.on_behalf(ADMIN).apply(AclSet(AclToken("x", "x", grants=Grants(("mine",)))))
@@ -198,3 +217,95 @@ async def test_two_that_take_each_other_for_the_primary_say_so():
                 await trio.sleep(0.05)
         with pytest.raises(DatacenterAway, match="must be the same everywhere"):
             await one.backend.on_behalf(ADMIN).apply(AclSet(policy()))
+
+
+def backup_of(server: Running) -> bytes:
+    return zlib.compress(b"".join(snapshot.capture(server.cluster.store, as_backup=True)()))
+
+
+async def restore(server: Running, backup: bytes) -> None:
+    restore_id = str(uuid.uuid4())
+    await server.write(RestoreChunk(restore_id, 0, backup), RestoreEnd(restore_id, len(backup)))
+
+
+async def until_paused(server: Running, words: str) -> None:
+    with trio.fail_after(DEADLINE_S):
+        while words not in (await server.backend.ask(AclCopyCall())).problem:
+            await trio.sleep(0.05)
+
+
+async def replace_app_token(primary: Running, other: Running) -> None:
+    await primary.write(AclDelete("token", ("app",)), AclSet(AclToken("late", LATE, grants=Grants(("app",)))))
+    await until(lambda: other.cluster.store.acl.token_of(LATE))
+
+
+async def test_an_empty_primary_erases_no_token_and_is_followed_again_after_its_restore():
+    async with two_datacenters() as (primary, other), world(expect=1) as again:
+        backup = backup_of(primary)
+        await primary.leave()
+        rebuilt = await again.start_server("rebuilt", wan_port=0, primary="dc1")
+        await close(rebuilt)
+        await join(rebuilt, other)
+        await until_paused(other, "dc1 is now a different cluster")
+        assert await may_write(other, APP, "dc2")
+        await restore(rebuilt, backup)
+        succeeded_at_s = (await other.backend.ask(AclCopyCall())).succeeded_at_s
+        with trio.fail_after(DEADLINE_S):
+            while (await other.backend.ask(AclCopyCall())).succeeded_at_s == succeeded_at_s:
+                await trio.sleep(0.05)
+        await replace_app_token(rebuilt, other)
+        assert not await may_write(other, APP, "dc2")
+
+
+async def test_a_restored_primary_neither_deletes_nor_revives_a_token_until_replication_is_resumed():
+    async with two_datacenters() as (primary, other):
+        backup = backup_of(primary)
+        await replace_app_token(primary, other)
+        await restore(primary, backup)
+        await until_paused(other, "dc1 went back to an earlier state")
+        assert (await may_write(other, LATE, "dc2"), await may_write(other, APP, "dc2")) == (True, False)
+        with pytest.raises(PermissionDenied):
+            await other.backend.on_behalf(LATE).ask(ReplicationCall("resume"))
+        admin = other.backend.on_behalf(ADMIN)
+        plan = await admin.ask(ReplicationCall("preview-resume"))
+        assert [(one.change, one.name) for one in plan.acl_changes] == [("create", "app"), ("delete", "late")]
+        assert (await admin.ask(ReplicationCall("resume"))).pause == ""
+        await until(lambda: other.cluster.store.acl.token_of(APP))
+        assert not await may_write(other, LATE, "dc2")
+
+
+async def test_a_restore_in_a_secondary_without_its_primary_revives_no_revoked_token():
+    async with two_datacenters() as (primary, other):
+        local = AclToken("local", "44444444-0000-4000-8000-000000000000", grants=Grants(("app",)), is_local=True)
+        await other.write(AclSet(local))
+        backup = backup_of(other)
+        await other.write(AclDelete("token", ("local",)))
+        await replace_app_token(primary, other)
+        await primary.kill()
+        await restore(other, backup)
+        found = [other.cluster.store.acl.token_of(secret) is not None for secret in (APP, LATE, local.secret)]
+        assert found == [False, True, True]
+
+
+async def test_a_promoted_secondary_is_followed_and_restores_its_tokens_like_any_primary(tmp_path):
+    for name in "23":
+        (tmp_path / name).mkdir()
+    async with two_datacenters(tmp_path / "2") as (primary, other), world(expect=1) as one, world(expect=1) as two:
+        third = await one.start_server("s1", tmp_path / "3", wan_port=0, datacenter="dc3", primary="dc1")
+        await close(third)
+        await join(primary, third)
+        await until(lambda: third.cluster.store.acl.token_of(APP))
+        for server in (primary, other, third):
+            await server.kill()
+        promoted = await two.start_server("s1", tmp_path / "2", wan_port=0, datacenter="dc2", primary="dc2")
+        third = await one.start_server("s1", tmp_path / "3", wan_port=0, datacenter="dc3", primary="dc2")
+        await join(promoted, third)
+        await until(lambda: third.cluster.store.acl.source.datacenter == "dc2")
+        token = third.cluster.store.acl.token_of(APP)
+        await third.backend.on_behalf(ADMIN).apply(AclSet(AclToken("app", "", "updated", digest=token.digest)))
+        assert promoted.cluster.store.acl.token_of(APP).description == "updated"
+        await until(lambda: not promoted.cluster.store.acl.source.index)
+        backup = backup_of(promoted)
+        await promoted.write(AclDelete("token", ("app",)))
+        await restore(promoted, backup)
+        assert promoted.cluster.store.acl.token_of(APP) is not None

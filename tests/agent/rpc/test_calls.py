@@ -69,7 +69,8 @@ SENT = [
     (EventCall("e", b"x"), {"type": "event", "name": "e", "payload": b"x"}),
     (
         KeyringCall("list-keys", here_only=True),
-        {"type": "keyring", "action": "list-keys", "key": b"", "relay_factor": 0, "here_only": True},
+        {"type": "keyring", "action": "list-keys", "key": b"", "relay_factor": 0, "here_only": True}
+        | {"skips_failed": False},
     ),
     (PlacesCall(), {"type": "places"}),
 ]

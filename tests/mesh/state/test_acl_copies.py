@@ -267,3 +267,12 @@ def test_changes_are_remembered_up_to_a_limit(monkeypatch):
         recent.add(index, ("token", str(index)))
     assert (recent.since, recent.last) == (6, 7)
     assert recent.after(6) == [(7, ("token", "7")), (7, ("token", "7"))]
+
+
+@pytest.mark.parametrize(("datacenter", "is_whole"), [("dc1", True), ("", False)])
+def test_a_restore_causes_a_full_listing_except_for_an_earlier_release_that_cannot_store_it(datacenter, is_whole):
+    _, there = fresh()
+    known = AclSource("there", there.table.index, datacenter)
+    there.write(AclSet(policy("q")))
+    now = AclSource("there", there.table.index, "dc1", "restore")
+    assert news(there.table.rows, there.table.recent, now, known, None).is_whole is is_whole
