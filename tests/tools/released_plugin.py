@@ -1,6 +1,5 @@
 """The pytest plugin with which `released_tests` runs a release's tests. It must not import today's test helpers."""
 
-import re
 import tomllib
 from pathlib import Path
 
@@ -15,11 +14,6 @@ def pytest_configure() -> None:
     """Check only the type in `pytest.raises`: the wording of error messages is not part of the library's interface."""
     raises = pytest.raises
     pytest.raises = lambda *given, match=None, **named: raises(*given, **named)
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Remove memory addresses from test IDs, which must be the same in all xdist workers."""
-    item._nodeid = re.sub(r" at 0x[0-9a-f]+", "", item.nodeid)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.tools.record_release import FORMAT_LEVELS, RELEASED, cached, extract
@@ -30,11 +31,14 @@ def run(commit: str, arguments: list[str]) -> int:
     """Run one release's tests, and return pytest's exit status."""
     command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-p", "no:cacheprovider"]
     command += [f"--corrected={RELEASED / commit / 'corrected.toml'}", "--override-ini=testpaths=tests/mesh"]
-    command += ["--numprocesses=auto", "--dist=worksteal"]
     environment = {**os.environ, "CI": "true"}  # Hypothesis then generates the same examples on every run
-    print(f"== The tests of {commit}", flush=True)
-    return subprocess.run([*command, *arguments], cwd=tests_of(commit), env=environment).returncode
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    done = subprocess.run([*command, *arguments], cwd=tests_of(commit), env=environment, **output)
+    print(f"== The tests of {commit}\n{done.stdout}", end="", flush=True)
+    return done.returncode
 
 
 if __name__ == "__main__":
-    sys.exit(max(run(commit, sys.argv[1:]) for commit in FORMAT_LEVELS))
+    # One process for each release. xdist cannot run the first, whose test IDs contain memory addresses.
+    with ThreadPoolExecutor() as pool:
+        sys.exit(any(list(pool.map(lambda commit: run(commit, sys.argv[1:]), FORMAT_LEVELS))))
