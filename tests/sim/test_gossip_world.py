@@ -11,6 +11,10 @@ from mesh.simulation.network import uniform_delay
 from tests.sim.gossip_world import CheckedWorld
 
 
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
 def names(world: CheckedWorld) -> list[str]:
     return list(world.hosts)
 
@@ -23,7 +27,7 @@ def pool(count: int, *, seed: int, **options) -> CheckedWorld:
     return world
 
 
-@pytest.mark.parametrize(("count", "seed"), [(30, 1), (30, 2), (64, 0)])
+@pytest.mark.parametrize(("count", "seed"), [(30, 1), slow(30, 2), slow(64, 0)])
 def test_nodes_that_join_one_seed_at_once_all_see_all(count, seed):
     world = CheckedWorld(seed=seed)
     world.start_pool(count)
@@ -65,7 +69,7 @@ def test_crash_is_seen_by_all_within_the_bound(seed):
     assert {subject for _, _, subject in world.deaths()} == {"n5"}
 
 
-@pytest.mark.parametrize("seed", [11, 12])
+@pytest.mark.parametrize("seed", [11, slow(12)])
 def test_ten_percent_loss_kills_nobody(seed):
     world = pool(32, seed=seed, loss=0.1)
     world.run_for(60)
@@ -123,7 +127,7 @@ def test_blocked_udp_is_noticed_but_tcp_keeps_the_member_alive():
     assert any(world.hosts[name].node.counters["udp-blocked"] for name in others)
 
 
-@pytest.mark.parametrize("seed", [20, 21])
+@pytest.mark.parametrize("seed", [20, slow(21)])
 def test_partition_heals_without_an_operator(seed):
     world = pool(20, seed=seed)
     left, right = names(world)[:10], names(world)[10:]

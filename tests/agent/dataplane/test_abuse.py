@@ -15,6 +15,8 @@ from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.agent.dataplane.own_sidecars import all_closed, at_rest, until_end
 
+pytestmark = pytest.mark.slow
+
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 CHUNKED = b"POST / HTTP/1.1\r\nHost: api\r\nTransfer-Encoding: chunked\r\n\r\n"
 REQUEST = CHUNKED + b"3\r\nabc\r\n1\r\nd\r\n0\r\nX-Sum: 1\r\n\r\n"

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 

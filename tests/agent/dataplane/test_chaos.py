@@ -6,9 +6,13 @@ import socket
 import threading
 from pathlib import Path
 
+import pytest
+
 from mesh.traffic.policy import PoolPolicy
 from tests.support.agents.processes import wait_until
 from tests.support.sidecars.mesh_pair import Peer
+
+pytestmark = pytest.mark.slow
 
 IDLE_TIMEOUT_S = 5.0
 # The clients do not wait for responses, so a worker on a busy host still has half of their requests when they finish.

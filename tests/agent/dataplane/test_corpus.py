@@ -21,6 +21,8 @@ from tests.agent.dataplane.recording_application import RecordingApplication
 from tests.support.gateways.gateway_listeners import PORT, with_gateway
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
+pytestmark = pytest.mark.slow
+
 LISTENERS = ["outbound", "inbound", "gateway"]
 
 

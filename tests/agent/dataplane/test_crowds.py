@@ -6,6 +6,8 @@ import trio
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.upstream.pooled_endpoint import HANDSHAKE_EVENTS, TURNS_AWAITED_MAX
 
+pytestmark = pytest.mark.slow
+
 CLIENTS = 16
 REQUEST = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

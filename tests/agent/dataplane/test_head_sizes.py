@@ -7,6 +7,8 @@ from agent.dataplane.control import Ack
 from mesh.http.head import RequestHead
 from mesh.http2.multiplexer import ClientMultiplexer
 
+pytestmark = pytest.mark.slow
+
 KIB = 1024
 
 

@@ -9,6 +9,8 @@ import pytest
 from mesh.proxy.sidecar_config import EndpointConfig
 from tests.support.peers.socket_peers import TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 SIZES = (1, 100, 1448, 16_384, 65_536, 300_000)  # of pieces, at most
 
 

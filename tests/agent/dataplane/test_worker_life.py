@@ -24,6 +24,8 @@ from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.sidecars.mesh_pair import Pair
 
+pytestmark = pytest.mark.slow
+
 LATE_S, NEVER_S = 5 * DEADLINE_S, 10 * DEADLINE_S  # a drain that waits this long fails its test first
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -11,10 +11,14 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import pytest
+
 from agent.analysis.explanation import Destination, ExplainedRequest, Explanation, ForwardedRequest, Instance, explain
 from agent.rpc.traffic_calls import EdgesGathered
 from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
 from tests.support.sidecars.random_configs import Request, accepted_config, add_services, random_request
+
+pytestmark = pytest.mark.slow
 
 DEFAULT_SEEDS = "0:20"
 SEEDS = range(*map(int, os.environ.get("EXPLAIN_SEEDS", DEFAULT_SEEDS).split(":")))

@@ -22,6 +22,8 @@ from tests.mesh.resources.istio_rules import (
     random_policy,
 )
 
+pytestmark = pytest.mark.slow
+
 RULES = Codec[tuple[SourceRule, ...]](tuple[SourceRule, ...])
 
 

@@ -89,6 +89,7 @@ def leaves(value, keys=()):
     return [keys]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALL, ids=lambda kind: kind.name)
 def test_whatever_is_given_is_kept_or_told(kind):
     rng = random.Random(7)
