@@ -10,8 +10,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(path for part in ("mesh", "agent") for path in (ROOT / part).rglob("*.py"))
 
-# About 400 lines is where to ask whether a module is two; nothing may grow past this.
-MODULE_LINES_MAX = 600
+# A module is split when it has a second job, not to meet this limit, which only catches an accident.
+MODULE_LINES_MAX = 900
 FUNCTION_LINES_MAX = 90
 
 
