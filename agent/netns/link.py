@@ -2,20 +2,18 @@
 
 import os
 import socket
-import struct
 from collections import deque
 from collections.abc import Callable, Sequence
 
 import trio
 
+from agent.net.unix_peers import peer_of
 from agent.netns import protocol
 from agent.netns.protocol import Message, close_all
 from mesh.errors import ProtocolError
 
 SEND_TIMEOUT_S = 20.0  # longer than a worker may take to apply a configuration
 QUEUED_MAX = 40_000  # messages; enough to pass all namespaces and listening sockets to another broker
-
-_CREDENTIALS = struct.Struct("iII")  # struct ucred
 
 Receiver = Callable[[Message, list[int]], None]
 
@@ -26,8 +24,7 @@ class Link:
     def __init__(self, sock: socket.socket) -> None:
         sock.settimeout(0)
         self._sock = sock
-        credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        self.user: int = _CREDENTIALS.unpack(credentials)[1]
+        self.user = peer_of(sock).user
         self._queued: deque[tuple[Message, list[int]]] = deque()
         self._has_queued = trio.Event()
         self._scope = trio.CancelScope()

@@ -18,6 +18,8 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 - Worker crash. Only its open connections are lost. New ones wait in the backlog until a replacement has the same
   sockets and configuration, about 0.5 s later. After three consecutive failures the agent closes that slot's sockets.
   The other workers then get its share; if there are none, connections are refused and callers fail over.
+- Hung worker. After 20 s without a reply, not counting its waits for a CPU, a replacement starts. Once that serves, the
+  old worker is drained if it has recovered, and killed otherwise.
 - Agent crash. The workers keep the sockets, and the next agent requests copies (`Handover`). A worker that dies in
   between also loses its backlog, and new connections go to the others.
 - Replacement (`mesh workers -replace`, or a different `agent.system.worker_code` digest). The new process has sockets
@@ -26,9 +28,8 @@ a listening socket resets the connections in its backlog, so sockets outlive the
   (10 min). An agent that restarts midway finds both, and identifies the pair by their sockets' inodes.
 - Rollout. A configuration goes to one worker first. If that worker rejects it, the others never receive it. If the
   worker dies, one more is tried in case that was a coincidence. `configure` returns once all workers have applied it,
-  and a rejection by any of them rolls all back. An unresponsive worker is killed so that it cannot enforce outdated
-  rules. An address in use by another program disables only that listener, until it is free. If a sidecar's update is
-  rejected, its new intentions still apply.
+  and a rejection by any of them rolls all back. An address in use by another program disables only that listener,
+  until it is free. If a sidecar's update is rejected, its new intentions still apply.
 - Deregistration. The sidecar keeps serving and enforcing policy while callers learn of the change (3 s). Then inbound
   stops, and finally outbound (8 s).
 - Graceful leave. The services leave the catalog, then inbound drains. Outbound drains afterwards, but not before 30 s,

@@ -4,7 +4,6 @@ import contextlib
 import os
 import signal
 import socket
-import struct
 import weakref
 from collections import deque
 from collections.abc import Sequence
@@ -12,15 +11,29 @@ from pathlib import Path
 
 import trio
 
-from agent.dataplane.control import REPLIES, Demand, FrameReader, HandoverReply, Reply, Request, frame
+from agent.dataplane.control import (
+    REPLIES,
+    Adopt,
+    Configure,
+    Demand,
+    Drain,
+    FrameReader,
+    HandoverReply,
+    Ping,
+    Reconfigure,
+    Reply,
+    Request,
+    frame,
+)
 from agent.dataplane.descriptors import DescriptorStream
+from agent.net.unix_peers import peer_of
 from agent.workers.deadline import Deadline
 from mesh.errors import LimitExceeded, ProtocolError, Unreachable
 
 CONNECT_TIMEOUT_S = 2.0
 CALLS_MAX = 64  # calls awaiting a reply; the agent normally has only a few
 
-_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
+_UNLIMITED = (Ping, Adopt, Configure, Reconfigure, Drain)  # only a few tasks send these, one call at a time
 
 
 class _Call:
@@ -106,9 +119,9 @@ class ControlClient:
     async def call(self, request: Request, *, timeout_s: float, sockets: Sequence[socket.socket] = ()) -> Reply:
         """Send a request to the worker process, passing it copies of `sockets`, and return its reply.
 
-        Raises Unreachable if the connection closes or the call times out; a timeout also closes the connection. Raises
-        LimitExceeded if 64 calls are already pending. Time that the worker spends waiting for a CPU does not count
-        towards the timeout.
+        Raises Unreachable if the connection closes or the call times out. The worker may still act on a call that
+        timed out. Time that it spends waiting for a CPU does not count towards the timeout. A query raises
+        LimitExceeded if 64 calls are already pending.
         """
         return (await self._call(request, timeout_s, sockets))[0]
 
@@ -122,7 +135,7 @@ class ControlClient:
     async def _call(
         self, request: Request, timeout_s: float, sockets: Sequence[socket.socket]
     ) -> tuple[Reply, tuple[socket.socket, ...]]:
-        if len(self._calls) >= CALLS_MAX:
+        if len(self._calls) >= CALLS_MAX and not isinstance(request, _UNLIMITED):
             raise LimitExceeded(f"more than {CALLS_MAX} calls wait for the worker's reply")
         data = frame(request)
         call = _Call()
@@ -148,7 +161,7 @@ class ControlClient:
             call.abandoned = True
             _close_all(call.sockets)
             raise
-        self.close()
+        call.abandoned = True
         raise Unreachable(f"the worker did not reply to {type(request).__name__} within {timeout_s:g} s")
 
     async def _send(self, data: bytes, call: _Call, sockets: Sequence[socket.socket]) -> None:
@@ -174,11 +187,9 @@ def _process_behind(stream: trio.SocketStream) -> tuple[int, int]:
 
     The process ID is 0 if the system does not report it. The pidfd is -1 if it cannot be opened.
     """
-    option = getattr(socket, "SO_PEERCRED", None)
-    if option is None:
+    if not hasattr(socket, "SO_PEERCRED"):
         return 0, -1
-    data = stream.socket.getsockopt(socket.SOL_SOCKET, option, _CREDENTIALS.size)
-    pid: int = _CREDENTIALS.unpack(data)[0]
+    pid = peer_of(stream.socket).pid
     try:
         return pid, os.pidfd_open(pid)
     except (OSError, AttributeError):

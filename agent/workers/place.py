@@ -28,15 +28,16 @@ from agent.dataplane.descriptors import SOCKETS_PER_FRAME_MAX
 from agent.telemetry.openmetrics import Example
 from agent.workers.control_client import ControlClient
 from agent.workers.socket_table import SocketTable
-from mesh.errors import Unreachable
+from mesh.errors import LimitExceeded, Unreachable
 from mesh.proxy.resources import ListenerKey, difference, listener_changes
 from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 
-CALL_TIMEOUT_S = 5.0
+CALL_TIMEOUT_S = 5.0  # for calls whose failure does not affect the worker
+HUNG_S = 20.0  # a worker that is silent for this long is replaced; swapping or a throttled cgroup pause it for less
 SIDECARS_AT_ONCE = 128
-CONFIGURE_TIMEOUT_S = 15.0  # thousands of TLS contexts may have to be built
+CONFIGURE_TIMEOUT_S = HUNG_S
 
 
 @dataclass(eq=False)
@@ -51,6 +52,7 @@ class Worker:
     protocol: int = PROTOCOL
     last_statistics: str = ""
     examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
+    failure: str = ""  # why it is being replaced, if it has stopped responding
 
     @property
     def pid(self) -> int:
@@ -83,7 +85,7 @@ class Worker:
         for start in range(0, len(missing), SOCKETS_PER_FRAME_MAX):
             batch = tuple(missing[start : start + SOCKETS_PER_FRAME_MAX])
             given = [own[key] for key in batch]
-            if not isinstance(await self.client.call(Adopt(batch), timeout_s=CALL_TIMEOUT_S, sockets=given), Ack):
+            if not isinstance(await self.client.call(Adopt(batch), timeout_s=HUNG_S, sockets=given), Ack):
                 raise Unreachable(f"worker {self.pid} did not take over its listening sockets")
         request = Configure(config) if change is None else Reconfigure(change)
         reply = await self.client.call(request, timeout_s=CONFIGURE_TIMEOUT_S)
@@ -103,19 +105,30 @@ class Worker:
         )
 
     async def drain(self, request: Drain) -> None:
-        """Start draining the worker, wait until it has closed its listeners or stopped responding, and disconnect."""
+        """Start draining the worker, wait until it has closed its listeners or stopped responding, and disconnect.
+
+        A failed worker that still does not respond is killed.
+        """
+        if not self.failure:
+            with contextlib.suppress(LimitExceeded, Unreachable):
+                await self.statistics()
         try:
-            self.last_statistics = await self.statistics() or self.last_statistics
             await self.client.call(request, timeout_s=CALL_TIMEOUT_S)
         except Unreachable as error:
-            _LOG.info(
-                "proxy worker process %d exited or stopped responding before it could be drained: %s", self.pid, error
-            )
+            if self.failure:
+                self.kill(self.failure)
+            else:
+                _LOG.info("proxy worker process %d did not confirm that it is draining: %s", self.pid, error)
         else:
             # Replies are ordered, so the listeners are closed by the next one. An idle worker exits instead.
             with contextlib.suppress(Unreachable):
                 await self.client.call(Ping(), timeout_s=CALL_TIMEOUT_S)
         self.client.close()
+
+    def kill(self, reason: str) -> None:
+        """Kill the worker with all its connections, and log the reason."""
+        _LOG.error("killing proxy worker process %d, unless it has exited: %s", self.pid, reason)
+        self.client.kill()
 
     async def statistics(self) -> str:
         """Return the worker's metrics as Prometheus text. Raises Unreachable."""
@@ -131,7 +144,7 @@ class Place:
 
     number: int
     worker: Worker | None = None
-    predecessor: Worker | None = None  # an outdated or draining worker that serves until `worker` is ready
+    predecessor: Worker | None = None  # an outdated, draining or failed worker that serves until `worker` is ready
     path: Path | None = None  # control socket of the slot's last worker
     last_statistics: str = ""  # that worker's last metrics
 
@@ -142,6 +155,21 @@ class Place:
         if predecessor is not None and not predecessor.client.over.is_set():
             return True
         return self.worker is not None and self.worker.serving
+
+    def give_up(self, worker: Worker, reason: str) -> None:
+        """Stop relying on a worker that does not respond.
+
+        If it has connections, it stays until its replacement serves, and is then drained or killed. Either way, it
+        cannot keep accepting connections under outdated rules.
+        """
+        if worker.failure:
+            return
+        worker.failure = reason
+        if self.worker is worker and worker.serving and self.predecessor is None:
+            _LOG.warning("replacing proxy worker process %d: %s", worker.pid, reason)
+            self.worker, self.predecessor = None, worker
+        else:
+            worker.kill(reason)
 
 
 @dataclass(eq=False)
@@ -180,13 +208,13 @@ async def question(path: Path, client: ControlClient) -> Found | None:
     """
     worker = Worker(client, path)
     try:
-        pong = await client.call(Ping(), timeout_s=CALL_TIMEOUT_S)
+        pong = await client.call(Ping(), timeout_s=HUNG_S)
         if not isinstance(pong, Pong):
             client.close()
             return None
         found = Found(worker, pong)
         while pong.protocol >= 2:
-            reply, sockets = await client.call_for_sockets(Handover(len(found.sockets)), timeout_s=CALL_TIMEOUT_S)
+            reply, sockets = await client.call_for_sockets(Handover(len(found.sockets)), timeout_s=HUNG_S)
             if not isinstance(reply, HandoverReply):
                 break
             found.sockets.update(zip(reply.keys, sockets, strict=True))
@@ -194,7 +222,7 @@ async def question(path: Path, client: ControlClient) -> Found | None:
                 break
     except Unreachable as error:
         _LOG.warning(
-            "cannot query proxy worker process %d on its control socket %s: %s; replacing it", worker.pid, path, error
+            "cannot query proxy worker process %d on its control socket %s: %s; killing it", worker.pid, path, error
         )
         client.kill()
         return None

@@ -21,12 +21,12 @@ Placed = tuple[Place, Worker]
 async def convince(place: Place, worker: Worker, config: WorkerConfig, sockets: SocketTable) -> None:
     """Apply the configuration to one worker. Raises Refused if the worker rejects it.
 
-    An unreachable worker is killed, so that it cannot enforce outdated rules, and Unreachable is raised.
+    Raises Unreachable if the worker does not respond. Its state is then unknown, so it is replaced.
     """
     try:
         reason = await worker.configure(config, sockets, place.number)
-    except Unreachable:
-        worker.client.kill()
+    except Unreachable as error:
+        place.give_up(worker, str(error))
         raise
     if reason:
         raise Refused(reason)

@@ -25,7 +25,7 @@ from agent.workers.configurator import Configurator
 from agent.workers.drainer import Drainer
 from agent.workers.metrics import WorkerMetrics
 from agent.workers.namespaces import NamespaceFollower
-from agent.workers.place import CONFIGURE_TIMEOUT_S, Place, Worker
+from agent.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Place, Worker
 from agent.workers.process import WorkerDirectory, WorkerStarter
 from agent.workers.rollout import convince
 from agent.workers.socket_table import SocketTable
@@ -38,7 +38,7 @@ _LOG = logging.getLogger("mesh.supervisor")
 
 PING_INTERVAL_S = 5.0
 FILES_INTERVAL_S = 5.0
-PING_TIMEOUT_S = 15.0  # the worker may be busy applying a large configuration
+PING_TIMEOUT_S = HUNG_S
 RESTART_S_MIN = 0.1
 RESTART_S_MAX = 30.0
 STEADY_S = 10.0  # a worker that ran this long resets the restart backoff
@@ -310,6 +310,8 @@ class WorkerSupervisor:
             failures = 1 if trio.current_time() - started > STEADY_S else failures + 1
             if failures >= FAILURES_MAX:
                 self._sockets.close_place(place.number)
+                if place.predecessor is not None and place.predecessor.failure:
+                    await self._drainer.drain_predecessor(place)  # no replacement has come
             pause_s = backoff_s(failures, rng=self._rng, first_s=RESTART_S_MIN, last_s=RESTART_S_MAX)
             if not self._stopping:
                 self._metrics.restarts.tell()
@@ -345,17 +347,21 @@ class WorkerSupervisor:
                 watched = place.worker
                 try:
                     await self._watch(watched)
-                except Unreachable:
-                    if place.worker is watched and not self._stopping:
-                        raise  # otherwise this agent drained the worker, and closed the connection during a ping
+                except Unreachable as error:
+                    if place.worker is not watched or self._stopping:
+                        pass  # this agent drained the worker, and closed the connection during a ping
+                    elif watched.client.over.is_set():
+                        raise
+                    else:
+                        place.give_up(watched, str(error))
                 if place.worker is watched:
                     return
         finally:
-            last = place.worker or worker
-            place.worker = None
-            place.last_statistics = last.last_statistics
-            last.client.close()
-            worker.client.close()
+            last, place.worker = place.worker or worker, None
+            if place.predecessor is None or not place.predecessor.failure:  # otherwise the drainer takes its metrics
+                place.last_statistics = last.last_statistics
+            for one in {last, worker} - {place.predecessor}:
+                one.client.close()
 
     async def _introduce(self, place: Place, worker: Worker) -> None:
         """Apply the current configuration to a new proxy worker, then let it take over its share of the traffic."""
@@ -374,9 +380,8 @@ class WorkerSupervisor:
         return Worker(client, path)
 
     async def _watch(self, worker: Worker) -> None:
-        """Ping the worker until its connection closes. Raises Unreachable if it does not respond."""
-        while True:
-            # A timeout closes the connection. `Adoption.reconnect` then tries once more and kills a hung worker.
+        """Ping the worker until it fails or its connection closes. Raises Unreachable if it does not respond."""
+        while not worker.failure:
             pong = await worker.client.call(Ping(self._clock_ahead_s()), timeout_s=PING_TIMEOUT_S)
             if isinstance(pong, Pong) and pong.met_unknown_key:
                 self._on_unknown_key()

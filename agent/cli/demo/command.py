@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from struct import Struct
 from subprocess import DEVNULL, STDOUT
 
 import click
@@ -29,6 +28,7 @@ from rich.table import Table
 from agent.cli.common.flags import GoCommand
 from agent.cli.demo.logs import telling_lines
 from agent.cli.security.agent_tls import TLS, uncertified
+from agent.net.unix_peers import peer_of
 from agent.system import program
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 
@@ -52,7 +52,6 @@ _LOOKING = (
 # Each running demo reserves its own block of ports, so that several demos can run concurrently.
 _FIRST_PORT, _LAST_PORT, _BLOCK_PORTS = 18500, 19500, 100
 _SIDECAR_PORTS = 4
-_PEER_CREDENTIALS = Struct("3i")  # pid, uid, gid: unix(7)
 
 
 def _print(console: Console, shown: str | Table) -> None:
@@ -486,8 +485,7 @@ class Demo:
         for path in sorted(self._folder.rglob("*.sock")):
             with socket.socket(socket.AF_UNIX) as control, suppress(OSError):
                 control.connect(str(path))
-                credentials = control.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
-                os.kill(_PEER_CREDENTIALS.unpack(credentials)[0], signal.SIGKILL)
+                os.kill(peer_of(control).pid, signal.SIGKILL)
 
     async def _stop(self, processes: list[trio.Process]) -> None:
         async def stop(process: trio.Process) -> None:

@@ -19,6 +19,7 @@ from agent.dataplane.control import (
     Nack,
     Ping,
     Pong,
+    Stats,
     StatsReply,
     frame,
 )
@@ -77,11 +78,19 @@ async def test_caller_that_is_cancelled_while_it_sends_leaves_the_connection_ope
     assert not client.over.is_set()
 
 
-async def test_late_reply_ends_the_connection(pair):
-    client, _worker = pair
+async def send_when_blocked(stream, data):
+    await trio.testing.wait_all_tasks_blocked()
+    await stream.send_all(data)
+
+
+async def test_late_reply_is_dropped_and_the_connection_stays_usable(pair):
+    client, worker = pair
     with pytest.raises(Unreachable, match="did not reply"):
         await client.call(Ping(), timeout_s=0.05)
-    assert client.over.is_set()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(send_when_blocked, worker, frame(Ack(1)) + frame(Ack(2)))
+        assert await client.call(Ping(), timeout_s=DEADLINE_S) == Ack(2)
+    client.close()
     with pytest.raises(Unreachable, match="has ended"):
         await client.call(Ping(), timeout_s=0.05)
 
@@ -102,6 +111,8 @@ async def test_calls_are_limited(autojump_clock, pair, monkeypatch):
         with trio.move_on_after(0.01):
             await client.call(Ping(), timeout_s=5)
     with pytest.raises(Exception, match="more than 2 calls"):
+        await client.call(Stats(), timeout_s=5)
+    with pytest.raises(Unreachable, match="did not reply"):  # queries cannot crowd out the supervisor
         await client.call(Ping(), timeout_s=5)
 
 

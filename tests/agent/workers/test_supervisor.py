@@ -1,5 +1,6 @@
 """The supervisor with real worker processes: started, fed, taken over, restarted, replaced, drained."""
 
+import logging
 import os
 import shutil
 import signal
@@ -17,6 +18,7 @@ from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig, WorkerConfig
+from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone, is_alive
 from tests.support.agents.workers import Authority
 from tests.support.host.deadlines import DEADLINE_S
@@ -248,21 +250,56 @@ async def test_worker_of_dev_mode_ends_with_its_agent_and_leaves_its_ports_to_th
     await gone(pid)
 
 
-async def test_hung_worker_is_killed_and_replaced(tmp_path, nursery, reaper, monkeypatch):
-    monkeypatch.setattr(supervisor_module, "PING_INTERVAL_S", 0.1)
-    monkeypatch.setattr(supervisor_module, "PING_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(place_module, "CALL_TIMEOUT_S", 0.5)
+async def paused_worker(tmp_path, nursery, reaper):
     supervisor = new(tmp_path)
     await nursery.start(supervisor.run)
     with trio.fail_after(DEADLINE_S):
         await supervisor.configure(EMPTY)
-    hung = supervisor.pid
-    os.kill(hung, signal.SIGSTOP)
-    with trio.fail_after(20):
-        while supervisor.pid in (0, hung):
-            await trio.sleep(0.02)
     reaper.append(supervisor.pid)
-    assert not is_alive(hung)
+    os.kill(supervisor.pid, signal.SIGSTOP)
+    return supervisor, supervisor.pid
+
+
+async def test_hung_worker_is_killed_and_replaced(tmp_path, nursery, reaper, monkeypatch, caplog):
+    monkeypatch.setattr(supervisor_module, "PING_INTERVAL_S", 0.1)
+    monkeypatch.setattr(supervisor_module, "PING_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(place_module, "CALL_TIMEOUT_S", 0.5)
+    caplog.set_level(logging.INFO)
+    supervisor, hung = await paused_worker(tmp_path, nursery, reaper)
+    await until(lambda: supervisor.pid not in (0, hung))
+    reaper.append(supervisor.pid)
+    await gone(hung)
+    killed = f"killing proxy worker process {hung}, unless it has exited: the worker did not reply to Ping within 0.5 s"
+    assert caplog.messages.index(f"started worker {supervisor.pid}") < caplog.messages.index(killed)
+
+
+async def test_paused_worker_survives_queries_that_time_out_and_a_new_sidecar(tmp_path, nursery, reaper, monkeypatch):
+    monkeypatch.setattr(place_module, "CALL_TIMEOUT_S", 0.05)
+    supervisor, paused = await paused_worker(tmp_path, nursery, reaper)
+    address = loopback_address()
+    config = Authority().two_hops(outbound_port=9191, inbound_port=21000, app_port=8080, address=address, version=0)
+    async with trio.open_nursery() as updates:
+        updates.start_soon(supervisor.configure, config)
+        for _ in range(3):
+            with pytest.raises(Unreachable, match="did not reply"):
+                await supervisor.workers[0].statistics()
+        os.kill(paused, signal.SIGCONT)
+    assert (supervisor.pid, supervisor.starts) == (paused, 1)
+    assert "envoy_server_live 1" in await supervisor.stats()
+
+
+async def test_hung_worker_that_recovers_is_drained_not_killed(tmp_path, nursery, reaper, monkeypatch, caplog):
+    supervisor, paused = await paused_worker(tmp_path, nursery, reaper)
+    with monkeypatch.context() as patch:
+        patch.setattr(place_module, "CONFIGURE_TIMEOUT_S", 0.1)
+        with pytest.raises(Unreachable, match="did not reply"):
+            await supervisor.configure(EMPTY)
+    os.kill(paused, signal.SIGCONT)
+    await until(lambda: supervisor.pid not in (0, paused))
+    reaper.append(supervisor.pid)
+    await gone(paused)
+    assert f"replacing proxy worker process {paused}" in caplog.text
+    assert "killing" not in caplog.text
 
 
 async def test_worker_that_cannot_start_is_an_error_with_a_reason(tmp_path, nursery, monkeypatch, caplog):
