@@ -1,5 +1,6 @@
 """Cluster components that servers and clients share."""
 
+import contextlib
 from collections.abc import Callable
 
 from agent.acl.own_tokens import OwnTokens, WithRecovery
@@ -15,6 +16,7 @@ from agent.gossip.name_conflicts import NameConflicts
 from agent.gossip.security_tags import security_tags
 from agent.gossip.servers import (
     CERTIFIED,
+    CLOCK_TAG,
     ENCRYPTED,
     PIN_TAG,
     TLS_TAG,
@@ -34,11 +36,12 @@ from agent.state.coordinates import CoordinateSender
 from agent.state.guard import Guard, Judge
 from agent.state.open_requests import OpenRequests
 from agent.state.overload import OverloadProtection
-from agent.system.cluster_time import ClusterTime
+from agent.system.cluster_time import ClusterRuntime, ClusterTime
 from agent.system.runtime import Runtime
 from agent.telemetry import Metrics
 from mesh.acl.usage import Usage
 from mesh.ca.agents import load_pem, pin_of
+from mesh.errors import LimitExceeded
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent, MemberFailed
 from mesh.gossip.members import Member
@@ -68,11 +71,12 @@ class Cluster:
         self.is_replica = config.read_replica
         self.servers = ServerList(config.datacenter, runtime.random_source("servers"))
         self._config = config
-        self._runtime = runtime
         self._metrics = metrics
         self._gossip_config = gossip
         self._keys = KeyringFile(config.keyring_folder, "local", config.gossip_key)
         self.time = ClusterTime(runtime.unix_time_s)
+        self.time.changes.add(self._publish_clock)
+        self.runtime = ClusterRuntime(runtime, self.time)
         self.tokens = OwnTokens(
             config.acl.tokens, data_dir=config.data_dir, is_kept=config.acl.enable_token_persistence
         )
@@ -90,7 +94,11 @@ class Cluster:
         self.grpc_tls_port = SharedPort()  # of xDS and peering
         self.servers.subscribe(self.port.tell)
         self._pool = RpcPool(
-            runtime.random_source("rpc"), on_time=self._hear_time, tls=self.port, is_server=config.server
+            runtime.random_source("rpc"),
+            on_time=self._hear_time,
+            on_host_time=self._hear_host_time,
+            tls=self.port,
+            is_server=config.server,
         )
         self._subscribers: list[Callable[[GossipEvent], None]] = [self.servers.handle_event]
         self.overload = OverloadProtection(config.limits.overload_mode, metrics, lambda who: self.judge.known(who))
@@ -99,6 +107,7 @@ class Cluster:
         metrics.gauge("consul.serf.member.count", lambda: float(len(self.gossip.members())))
         metrics.gauge("consul.memberlist.health.score", lambda: float(self.gossip.statistics()["health_score"]))
         metrics.gauge("consul.serf.queue.Intent", lambda: float(self.gossip.statistics()["intent_queue"]))
+        metrics.gauge("mesh.clock.offset_seconds", lambda: self.time.ahead_s)
         metrics.gauge("mesh.gossip.refused", lambda: float(sum(self.gossip.counters.values())))
 
     def _judge_by(self, resolver: Resolver, store: Store) -> None:
@@ -169,7 +178,7 @@ class Cluster:
             datacenter=config.datacenter,
             folder=config.identity_folder,
             unix_time_s=self.time.unix_time_s,
-            rng=self._runtime.random_source("agent-certificate"),
+            rng=self.runtime.random_source("agent-certificate"),
             gossip_keys=self.gossip_keys,
             tell=lambda: self.gossip.set_tags({**self.gossip.local_member().tags, **self._tls_tags()}),
             on_failure=lambda: self._metrics.count("mesh.certificate.renewal_failures", kind="agent"),
@@ -188,6 +197,15 @@ class Cluster:
     def _hear_time(self, server: Address, unix_time_s: float) -> None:
         self.time.hear(server, unix_time_s)
 
+    def _hear_host_time(self, server: Address, unix_time_s: float) -> None:
+        """Do nothing, since only servers compare their clocks."""
+
+    def _publish_clock(self) -> None:
+        """Publish this host's clock offset in gossip, so that `mesh check` finds it from any host."""
+        tags = {name: value for name, value in self.gossip.local_member().tags.items() if name != CLOCK_TAG}
+        with contextlib.suppress(LimitExceeded):
+            self.gossip.set_tags(tags | ({CLOCK_TAG: f"{self.time.ahead_s:.0f}"} if self.time.ahead_s else {}))
+
     def subscribe(self, callback: Callable[[GossipEvent], None]) -> None:
         """Register a callback for every gossip event. It must not raise or block."""
         self._subscribers.append(callback)
@@ -202,7 +220,7 @@ class Cluster:
             tags=tags | security_tags(config),
             config=self._gossip_config,
             keys=self._keys.keys,
-            rng=self._runtime.random_source("gossip"),
+            rng=self.runtime.random_source("gossip"),
             on_event=self._on_gossip,
             admit=other_datacenter(config.datacenter),
             retention=retention_s,
@@ -217,7 +235,7 @@ class Cluster:
             return
         sender = CoordinateSender(
             backend,
-            self._runtime.random_source("coordinates"),
+            self.runtime.random_source("coordinates"),
             node=self._config.node_name,
             coordinate=self.gossip.coordinate,
             pool_size=lambda: len(self.gossip.members()),

@@ -32,6 +32,7 @@ from agent.cluster.replication import LocalState, add_replication
 from agent.cluster.tokens import ServerTokens
 from agent.cluster.trust import PROOF_S as PROOF_S
 from agent.cluster.trust import Introductions, OwnTrust, proves_server_role
+from agent.cluster.voter_clocks import VoterClocks
 from agent.config import PORT_OFF, AgentConfig
 from agent.config.values import Limits
 from agent.credentials.key_requests import KeyRequests
@@ -143,6 +144,9 @@ class ServerCluster(Cluster):
             on_leadership=self.leadership.update,
             name_of=self._name_of,
         )
+        self._clocks = VoterClocks(
+            self.time, node_id, raft=self.raft, leadership=self.leadership, servers=self.servers, pool=self._pool
+        )
 
         tags = self._own_tags(cluster_id) | self._tls_tags()
         self._remote = RemoteServers(config.datacenter, self._pool, runtime.random_source("remote"), metrics)
@@ -180,13 +184,13 @@ class ServerCluster(Cluster):
         self.subscriptions = self._make_subscriptions(raft)
         self.rpc = self._make_rpc()
         self._own_certificate = self._begin_certificates()
-        self.leadership.subscribe(self._keep_time)
         self._auditor = self._make_auditor(fsm)
         self._journal = JournalKeeper(
-            self.store, self._reads, self.raft, self.leadership, self.servers, runtime.unix_time_s
+            self.store, self._reads, self.raft, self.leadership, self.servers, self.time.unix_time_s
         )
         sessions = SessionKeeper(self.store, self.watches, self._writes.commit)
         self._duties = self._make_duties(sessions)
+        self._duties.add_first(self._clocks.settle)
         self._remote_clusters = self._make_remote_clusters(registry)
         self.peering = self._make_peering()
         self._backups = self._make_backups()
@@ -210,9 +214,9 @@ class ServerCluster(Cluster):
 
     def _make_remote_clusters(self, registry: WatchRegistry) -> RemoteClusters:
         state = LocalState(self.store, self.watches, self._reads, self._writes, self.guard, self._tokens.copies)
-        add_replication(self._config, self._runtime, self._metrics, state, self.backend, self._duties)
+        add_replication(self._config, self.runtime, self._metrics, state, self.backend, self._duties)
         return RemoteClusters(
-            self._runtime,
+            self.runtime,
             state,
             self.backend,
             duties=self._duties,
@@ -224,7 +228,7 @@ class ServerCluster(Cluster):
 
     def _make_peering(self) -> PeeringManager:
         context = Context(
-            self._config, self._runtime, self.store, self.servers, self._writes.apply_here, self.raft.barrier
+            self._config, self.runtime, self.store, self.servers, self._writes.apply_here, self.raft.barrier
         )
         port = PeeringPort(context, self.watches, self.leadership, self.gossip, self.grpc_tls_port)
         manager = PeeringManager(context, port, self.watches, self._metrics)
@@ -239,7 +243,7 @@ class ServerCluster(Cluster):
     def _make_backups(self) -> ServerBackups:
         return ServerBackups(
             self._config,
-            self._runtime,
+            self.runtime,
             self._metrics,
             self.store,
             self.raft,
@@ -254,7 +258,8 @@ class ServerCluster(Cluster):
             receive_raft=RaftInbox(self.raft, self.servers, is_replica=self.is_replica).receive,
             connections_per_ip_max=limits.rpc_max_conns_per_client,
             handshake_s=limits.rpc_handshake_timeout_s,
-            unix_time_s=self.time.unix_time_s,
+            unix_time_s=self._clocks.reported_time_s,
+            host_time_s=self.time.host_time_s,
             tls=self.port,
             name_of=self._name_of,
             node_id=self.node_id,
@@ -278,12 +283,12 @@ class ServerCluster(Cluster):
             watches=self.watches,
             saved=self._saved.authority,
             given=lambda: self.port.given.roots,
-            unix_time_s=self._runtime.unix_time_s,
+            unix_time_s=self.runtime.unix_time_s,
         )
         self.agent_authority = AgentAuthority(
             self.store,
             self._writes.apply_here,
-            self._runtime,
+            self.runtime,
             node=self._config.node_name,
             datacenter=self._config.datacenter,
             members=self.gossip.members,
@@ -299,13 +304,14 @@ class ServerCluster(Cluster):
     def _make_tokens(self) -> ServerTokens:
         return ServerTokens(
             self._config,
-            self._runtime,
+            self.runtime,
             self.time,
             self.store,
             self.watches,
             reads=self._reads,
             writes=self._writes,
             backend=lambda: self.backend,
+            is_time_certain=lambda: self._clocks.has_majority,
         )
 
     def _make_auditor(self, fsm: Fsm) -> Auditor:
@@ -319,14 +325,11 @@ class ServerCluster(Cluster):
             folder=self._config.raft_folder,
         )
 
-    def _keep_time(self) -> None:
-        if self.leadership.is_leader:
-            self.time.trust_own()
-
     def _hear_time(self, server: Address, unix_time_s: float) -> None:
-        # Follow only the leader's clock. It dates the certificates, and two followers could chase each other.
-        if not self.leadership.is_leader and server == self._leader.address():
-            super()._hear_time(server, unix_time_s)
+        self._clocks.receive_cluster_time(server, unix_time_s)
+
+    def _hear_host_time(self, server: Address, unix_time_s: float) -> None:
+        self._clocks.receive_host_time(server, unix_time_s)
 
     def _own_tags(self, cluster_id: str) -> dict[str, str]:
         tags = server_tags(
@@ -405,7 +408,7 @@ class ServerCluster(Cluster):
             tags=tags,
             servers=self.servers,
             lan_members=lambda: self.gossip.members(),
-            rng=self._runtime.random_source("gossip-wan"),
+            rng=self.runtime.random_source("gossip-wan"),
             on_event=self._on_wan_gossip,
         )
 
@@ -424,14 +427,14 @@ class ServerCluster(Cluster):
             formats=self._formats,
             settings=lambda: self.store.autopilot,
             heartbeat_interval_s=raft.heartbeat_interval_s,
-            runtime=self._runtime,
+            runtime=self.runtime,
         )
 
     def _make_duties(self, sessions: SessionKeeper) -> LeaderDuties:
         return make_duties(
             self,
             self._config,
-            self._runtime,
+            self.runtime,
             writes=self._writes,
             pool=self._pool,
             sessions=sessions,
@@ -476,7 +479,7 @@ class ServerCluster(Cluster):
             self.store,
             self._config.datacenter,
             is_leader=lambda: self.leadership.is_leader,
-            unix_time_s=self._runtime.unix_time_s,
+            unix_time_s=self.runtime.unix_time_s,
         )
         if self._tokens.copies.is_needed:
             self._metrics.gauge(
@@ -512,6 +515,7 @@ class ServerCluster(Cluster):
                 await nursery.start(self._bootstrapper.run)
                 await nursery.start(self._duties.run)
                 nursery.start_soon(self._transport.stay_connected, lambda: self.raft.status.voters)
+                nursery.start_soon(self._clocks.run)
                 nursery.start_soon(self._tokens.run)
                 nursery.start_soon(self.open_requests.run)
                 nursery.start_soon(self.overload.run)

@@ -56,6 +56,7 @@ class ServerTokens:
         reads: LocalReads,
         writes: LocalWrites,
         backend: Callable[[], ServerBackend],
+        is_time_certain: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the components. `backend` is a callable because the backend is created later."""
         own, primary = config.datacenter, config.token_datacenter
@@ -95,6 +96,7 @@ class ServerTokens:
             data_dir=config.data_dir,
             new_uuid=runtime.new_uuid,
             unix_time_s=time.unix_time_s,
+            is_time_certain=is_time_certain,
         )
         self._news = TokenNews(store, watches, self._verify, datacenter=own, primary=primary)
         self._logins = Logins(

@@ -58,8 +58,13 @@ class TokenKeeper:
         data_dir: str,
         new_uuid: Callable[[], str],
         unix_time_s: Callable[[], float],
+        is_time_certain: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the task. `primary` names the primary datacenter, or is empty if this is the primary."""
+        """Create the task. `primary` names the primary datacenter, or is empty if this is the primary.
+
+        Deleting a token cannot be undone, so expired tokens are only rejected while `is_time_certain` returns False.
+        """
+        self._is_time_certain = is_time_certain
         self._primary = primary
         self._store = store
         self._watches = watches
@@ -122,7 +127,7 @@ class TokenKeeper:
             grants = Grants((GLOBAL_MANAGEMENT,))
             token = AclToken(self._new_uuid(), secret, "Initial Management Token", grants, created_at_s=now)
             yield AclSet(token) if table.bootstrapped_at else AclBootstrap(token)
-        if over := table.ended(now, ENDED_AT_ONCE_MAX):
+        if self._is_time_certain() and (over := table.ended(now, ENDED_AT_ONCE_MAX)):
             yield AclDelete("token", over)
 
     async def make_first(self, secret: str) -> AclToken:
@@ -175,4 +180,4 @@ class TokenKeeper:
     def _next_look_s(self) -> float:
         """Return the seconds to wait before checking for expired ACL tokens: until the next expiry, but at most 30."""
         left_s = self._store.acl.next_end() - self._unix_time_s()
-        return min(max(SETTLE_INTERVAL_S, left_s), LOOK_INTERVAL_S)
+        return min(max(SETTLE_INTERVAL_S if self._is_time_certain() else RETRY_INTERVAL_S, left_s), LOOK_INTERVAL_S)

@@ -78,14 +78,15 @@ class Ping(msgspec.Struct, frozen=True, tag="ping", array_like=True):
 
 
 class Pong(msgspec.Struct, frozen=True, tag="pong", array_like=True):
-    """The response to a Ping, with the server's Unix time, or 0 if it does not report one.
+    """The response to a Ping, with the cluster's Unix time, or 0 if the server does not know it.
 
-    `ping_interval_s` asks the client to ping less often, because the server has many connections. Older releases
-    neither send nor read it.
+    `ping_interval_s` asks the client to ping less often, because the server has many connections. `host_time_s` is the
+    server's own clock. Older releases neither send nor read these two.
     """
 
     unix_time_s: float = 0.0
     ping_interval_s: float = 0.0
+    host_time_s: float = 0.0
 
 
 class Reply(msgspec.Struct, frozen=True, tag="reply", array_like=True):

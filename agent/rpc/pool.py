@@ -4,10 +4,12 @@ The first connection carries only a few blocking queries. The rest use connectio
 the room of writes and other short calls, and their responses do not delay those.
 """
 
+import contextlib
 import logging
 import math
 import random
 import ssl
+from collections import deque
 from collections.abc import Callable
 
 import trio
@@ -48,6 +50,7 @@ from mesh.errors import InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknow
 _LOG = logging.getLogger("mesh.rpc")
 PING_INTERVAL_S = 5.0
 SILENCE_MAX_S = 15.0  # without data for this long after a ping, the connection is considered half-open
+PONG_DELAY_S_MAX = 10.0  # the time in a later response is outdated, for example after a pause of this process
 UNUSED_S_MAX = 120.0  # then an additional connection, or one to a server with many connections, is closed
 CALLS_PER_CONNECTION = IN_FLIGHT_MAX * 3 // 4  # leaves room for cancelled calls that the server still counts
 SHARED_BLOCKING_MAX = 256  # blocking queries on the first connection to a server
@@ -74,14 +77,17 @@ class _PendingCall:
 class _ClientConnection:
     """One RPC connection to a server, shared by concurrent calls. It runs as a background task of the RpcPool."""
 
-    def __init__(self, slot: _Slot, dialled: Dialled | None, on_time: TimeListener, *, is_server: bool) -> None:
+    def __init__(
+        self, slot: _Slot, dialled: Dialled | None, on_pong: Callable[[Address, Pong], None], *, is_server: bool
+    ) -> None:
         self._address, self._number = slot
         self._is_server = is_server
         self._ping_interval_s = PING_INTERVAL_S
         self._used_at = trio.current_time()
         self._dialled = dialled
         self._connection: Connection | None = None
-        self._on_time = on_time
+        self._on_pong = on_pong
+        self._pinged_at: deque[float] = deque(maxlen=16)  # of the pings without a response
         self._frames: FrameStream | None = None
         self._pending: dict[int, _PendingCall] = {}
         self._callers = 0  # includes callers that are still waiting for the connection to open
@@ -187,11 +193,11 @@ class _ClientConnection:
                     if call is not None:
                         call.error = failure_to_error(failure, self._name)
                         call.done.set()
-                case Pong(unix_time_s, ping_interval_s):
+                case Pong(ping_interval_s=ping_interval_s) as pong:
                     if not self._is_server:
                         self._ping_interval_s = min(PING_INTERVAL_S_MAX, max(PING_INTERVAL_S, ping_interval_s))
-                    if unix_time_s:
-                        self._on_time(self._address, unix_time_s)
+                    if self._pinged_at and trio.current_time() - self._pinged_at.popleft() < PONG_DELAY_S_MAX:
+                        self._on_pong(self._address, pong)
 
     async def _keep_alive(self, frames: FrameStream) -> None:
         """Ping the server, raise Unreachable if it stops responding, and retire the connection if it is not needed."""
@@ -203,7 +209,8 @@ class _ClientConnection:
             is_awaited = silent_s > 0 or self._callers > self._blocking_callers
             is_due = is_awaited or now + PING_INTERVAL_S / 2 >= pinged_at + self._ping_interval_s
             if is_due:
-                frames.write_nowait(message_frame(Ping()))
+                if frames.write_nowait(message_frame(Ping())):
+                    self._pinged_at.append(now)
                 pinged_at = now
             await trio.sleep(PING_INTERVAL_S)
             silent_s = silent_s + PING_INTERVAL_S if is_due and frames.last_received_at < now else 0.0
@@ -267,18 +274,20 @@ class RpcPool:
         on_time: TimeListener = lambda _server, _unix_time_s: None,
         tls: PortTls | None = None,
         is_server: bool = False,
+        on_host_time: TimeListener = lambda _server, _unix_time_s: None,
     ) -> None:
         """Create the pool.
 
-        `on_time` is called with a server's address and Unix time whenever that server responds to a keepalive ping. If
-        `tls` is given, it selects the TLS settings for each server. Otherwise all connections use the SSL context
-        `context`, or plaintext if that is None too. `is_server` is true on a server, whose handshakes other servers
-        perform first.
+        When a server responds to a keepalive ping, `on_host_time` is called with its address and its own clock, and
+        `on_time` with the cluster's time. If `tls` is given, it selects the TLS settings for each server. Otherwise all
+        connections use the SSL context `context`, or plaintext if that is None too. `is_server` is true on a server,
+        whose handshakes other servers perform first.
         """
         self._is_server = is_server
         blocking_connections = math.ceil(waiting_calls_max() / CALLS_PER_CONNECTION)
         self._numbers = {True: range(blocking_connections + 1), False: range(0, -SHORT_CALL_CONNECTIONS_MAX, -1)}
         self._on_time = on_time
+        self._on_host_time = on_host_time
         self._rng = rng
         self._dial: Dial = fixed_dial(context, server_name) if tls is None else tls.dial
         self._repeats = RepeatedLog(_LOG)
@@ -313,6 +322,17 @@ class RpcPool:
             text = f"{join_address(address)} did not answer within {timeout_s:g} s"
             raise OutcomeUnknown(text) if connection.settled.is_set() else Unreachable(text)
         return answer
+
+    def keep_open(self, address: Address) -> None:
+        """Start to connect to a server, unless there is a connection or the last attempt just failed."""
+        with contextlib.suppress(MeshError):
+            self._with_room(address, is_blocking=False)
+
+    def _on_pong(self, address: Address, pong: Pong) -> None:
+        if host_time_s := pong.host_time_s or pong.unix_time_s:  # older releases send only the second
+            self._on_host_time(address, host_time_s)
+        if pong.unix_time_s:
+            self._on_time(address, pong.unix_time_s)
 
     def drop(self, address: Address) -> None:
         """Close the connections to a server that is known to be down, so that its pending calls fail immediately."""
@@ -355,7 +375,7 @@ class RpcPool:
         _, not_before = self._failures.get(slot, (0, 0.0))
         if trio.current_time() < not_before:
             raise Unreachable(f"no RPC connection to {join_address(address)}: the last attempt just failed")
-        connection = _ClientConnection(slot, self._dial(address), self._on_time, is_server=self._is_server)
+        connection = _ClientConnection(slot, self._dial(address), self._on_pong, is_server=self._is_server)
         self._connections[slot] = connection
         self._nursery.start_soon(self._run_connection, slot, connection)
         return connection

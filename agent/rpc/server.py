@@ -95,6 +95,7 @@ class RpcServer:
         connections_max: int | None = None,
         is_server_host: Callable[[str], bool] = lambda _: False,
         serve_subscriptions: SubscriptionHandler | None = None,
+        host_time_s: Callable[[], float] = float,
     ) -> None:
         """Create the server.
 
@@ -102,7 +103,7 @@ class RpcServer:
         - `receive_raft(sender_id, message)` is called with each Raft message and must not block.
         - `connections_per_ip_max` limits the connections from one IP address (0 means no limit). It may be changed
           later.
-        - `unix_time_s` returns the time that the server reports in responses to keepalive pings.
+        - `unix_time_s` and `host_time_s` return the times that the server reports in a `Pong`.
         - If `tls` is given, both TLS and plaintext are accepted, and `tls` authenticates the peers that use TLS. If
           `context` is given instead, all peers must use TLS.
         - `name_of` maps a server ID to its node name, or to "" if that is unknown.
@@ -113,6 +114,7 @@ class RpcServer:
         """
         self._serve_subscriptions = serve_subscriptions
         self._unix_time_s = unix_time_s
+        self._host_time_s = host_time_s
         self._handshake_s = handshake_s
         self._handler = handler
         self._receive_raft = receive_raft
@@ -121,6 +123,7 @@ class RpcServer:
         self._name_of = name_of
         self._node_id = node_id
         self._open: dict[trio.CancelScope, _Opened] = {}
+        self._requires_mtls = tls is not None and tls.is_closed
         if tls is not None:
             tls.subscribe(self._look_again)
         self._limits = ConnectionLimits(connections_per_ip_max, connections_max, is_server_host)
@@ -255,11 +258,13 @@ class RpcServer:
     def _look_again(self) -> None:
         """Close connections that the changed trust settings no longer allow.
 
-        If mTLS is now required, connections without a certificate get 0.5 seconds to finish their calls.
+        When mTLS becomes required, connections without a certificate get 0.5 seconds to finish their calls. Later ones
+        stay, because they can only request a certificate.
         """
+        required_before, self._requires_mtls = self._requires_mtls, self._tls is not None and self._tls.is_closed
         for scope, (peer, caller, certificate, calls, purpose) in list(self._open.items()):
             _, reason = self._judge(certificate, purpose)
-            if certificate is None and self._tls is not None and self._tls.is_closed:
+            if certificate is None and self._requires_mtls and not required_before:
                 if calls is not None:
                     calls.is_draining = True
                 scope.deadline = min(scope.deadline, trio.current_time() + RETURN_S)
@@ -297,7 +302,8 @@ class RpcServer:
             frames.release()
 
     def _pong(self) -> Pong:
-        return Pong(self._unix_time_s(), min(self._limits.total / PINGS_PER_S, PING_INTERVAL_S_MAX))
+        interval_s = min(self._limits.total / PINGS_PER_S, PING_INTERVAL_S_MAX)
+        return Pong(self._unix_time_s(), interval_s, self._host_time_s())
 
     async def drain(
         self, timeout_s: float, *, once_s: float = 0.0, is_once: Callable[[bytes], bool] = lambda _body: False

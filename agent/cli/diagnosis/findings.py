@@ -186,7 +186,10 @@ class Proxies(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def of_agent(own: Own) -> Iterator[Finding]:
-    """Check the agent's clock offset, open-file limit and gossip health."""
+    """Check the agent's latest reload, clock offset, open-file limit and gossip health."""
+    if error := own.stats.get("reload", {}).get("last_error"):
+        text = f"the latest reload failed, so the agent still uses its earlier configuration: {error}"
+        yield Finding("agent", "reload", "failure", text, "correct the configuration, and run `mesh reload`")
     runtime = own.stats.get("runtime", {})
     behind_s = float(runtime.get("clock_behind_s", 0))
     if behind_s:
@@ -292,7 +295,10 @@ def _of_replicas(replicas: Sequence[Server]) -> Iterator[Finding]:
 
 
 def of_members(members: Sequence[Member]) -> Iterator[Finding]:
-    """Check for failed members and for mixed versions."""
+    """Check for wrong clocks, failed members and mixed versions."""
+    if clocks := [text for member in members if member.status == _ALIVE and (text := _wrong_clock(member))]:
+        text = f"the clock differs from the cluster's time on {some_names(sorted(clocks))}"
+        yield Finding("cluster", "clocks", "warning", text, "on each of these hosts: timedatectl set-ntp true")
     lost = sorted(member.name for member in members if member.status == _FAILED)
     if lost:
         fix = f"restart the agent, or remove it permanently: mesh force-leave {lost[0]}"
@@ -305,6 +311,11 @@ def of_members(members: Sequence[Member]) -> Iterator[Finding]:
         yield Finding("cluster", "versions", "warning", text, "upgrade the older agents, servers first")
     else:
         yield Finding("cluster", "versions", "well", "".join(versions))
+
+
+def _wrong_clock(member: Member) -> str:
+    behind = member.tags.get("clock", "")
+    return behind and f"{member.name} ({behind.lstrip('-')} s {'ahead' if behind.startswith('-') else 'behind'})"
 
 
 def of_agents_tls(tls: AgentsTls) -> Iterator[Finding]:

@@ -29,6 +29,17 @@ async def until(condition: Callable[[], object]) -> None:
             await trio.sleep(0.01)
 
 
+class ShiftedRuntime(Runtime):
+    """A runtime whose wall clock a test can step."""
+
+    def __init__(self, shift_s: Callable[[], float]) -> None:
+        super().__init__()
+        self._shift_s = shift_s
+
+    def unix_time_s(self) -> float:
+        return super().unix_time_s() + self._shift_s()
+
+
 class Running:
     """One agent that can be stopped as if its host had lost power, or asked to leave."""
 
@@ -74,6 +85,7 @@ class World:
         self._expect = expect
         self.look_first: Callable[[], bool] = lambda: False  # what the next server is told: see ServerCluster
         self.agents: dict[str, Running] = {}
+        self.clock_shifts_s: dict[str, float] = {}  # by agent name
 
     async def start_server(
         self,
@@ -104,7 +116,7 @@ class World:
             autopilot=AutopilotConfig(server_stabilization_time_s=0.0),
             **settings,
         )
-        runtime = Runtime()
+        runtime = ShiftedRuntime(lambda: self.clock_shifts_s.get(name, 0.0))
         cluster = await open_server(
             config,
             runtime,
@@ -124,7 +136,7 @@ class World:
             advertise_address="127.0.0.1",
             ports=Ports(serf_lan=0),
         )
-        runtime = Runtime()
+        runtime = ShiftedRuntime(lambda: self.clock_shifts_s.get(name, 0.0))
         cluster = ClientCluster(
             config, runtime, Metrics(runtime.unix_time_s), node_id=f"id-{name}", gossip=self._gossip
         )
