@@ -53,6 +53,8 @@ from mesh.wire import encode
 _LOG = logging.getLogger("mesh.ca")
 
 ATTEMPTS = 5  # compare-and-set attempts per change
+REPEAT_S = 600.0  # how long a join may be repeated without using its token again
+RECENT_USES_MAX = 128  # for each token; every join rewrites them in the Raft log
 TOKENS_MAX = 1000
 FORGOTTEN_S = agents.LEAF_LIFE_S  # a retired root stays trusted this long, until all its certificates have expired
 
@@ -207,7 +209,7 @@ class AgentAuthority:
         """
         pin, state, keys = agents.pin_of(csr), self._store.agent_tls, self._store.agent_keys
         if call.token_id:
-            may_replace = self._join_token(state, call).replaces
+            may_replace = self._join_token(state, call, pin).replaces
         elif problem := self._problem(call, csr, state):
             raise Refused(problem)
         else:
@@ -224,7 +226,7 @@ class AgentAuthority:
         if former is None and len(keys.rows) >= NAMES_MAX and not self._has_expired_key():
             raise Refused(f"{NAMES_MAX} node names were certified within 30 days, which is the limit; reuse a name")
         if call.token_id:
-            await self._spend(call)
+            await self._spend(call, pin)
         await self._set_key(AgentKey(call.node, pin, self._runtime.unix_time_s() + agents.LEAF_LIFE_S))
         if problem := name_problem():  # the previous holder returned while the entry was being committed
             if former is not None:
@@ -349,13 +351,14 @@ class AgentAuthority:
             proof=proof(keys[0], "meet", encode(roots)) if keys else b"",
         )
 
-    def _join_token(self, state: AgentTls, call: JoinCall) -> JoinToken:
+    def _join_token(self, state: AgentTls, call: JoinCall, pin: str) -> JoinToken:
         """Return the stored join token that the joining agent has presented.
 
         Raises Refused if the token is unknown, has expired, or is for another role or node name.
         """
         token = next((one for one in state.join_tokens if one.token_id == call.token_id), None)
-        if token is None or not hmac.compare_digest(token.secret_hash, secret_hash(call.secret)):
+        is_usable = token is not None and (token.uses_left > 0 or self._is_repeated(state, token, call.node, pin))
+        if token is None or not is_usable or not hmac.compare_digest(token.secret_hash, secret_hash(call.secret)):
             raise Refused("this cluster has no such join token: it is revoked, used up, or from another cluster")
         if self._runtime.unix_time_s() >= token.expires_at_s:
             raise Refused(f"join token {token.token_id} has expired; create a new one with `mesh join-token create`")
@@ -365,18 +368,28 @@ class AgentAuthority:
             raise Refused(f"join token {token.token_id} is for nodes named {token.node}, not {call.node}")
         return token
 
-    async def _spend(self, call: JoinCall) -> None:
+    def _is_repeated(self, state: AgentTls, token: JoinToken, node: str, pin: str) -> bool:
+        """Return whether this node has just used the token with the same key, and has not been revoked since."""
+        until_s = max((use.expires_at_s for use in token.recent if (use.node, use.pin) == (node, pin)), default=0.0)
+        revoked_at_s = max((at_s for name, at_s in state.revoked.items() if fold(name) == fold(node)), default=0.0)
+        return self._runtime.unix_time_s() < until_s and revoked_at_s < until_s - REPEAT_S
+
+    async def _spend(self, call: JoinCall, pin: str) -> None:
         """Reduce the join token's remaining uses by one, through the Raft log so that all servers agree on the count.
 
-        Raises Refused if the token is no longer valid.
+        A repeated request, whose first response was lost, is free. Raises Refused if the token is no longer valid.
         """
         now_s = self._runtime.unix_time_s()
 
         def spent(state: AgentTls) -> AgentTls:
-            token = self._join_token(state, call)
-            rest = tuple(one for one in state.join_tokens if one is not token and now_s < one.expires_at_s)
-            left = (replace(token, uses_left=token.uses_left - 1),) if token.uses_left > 1 else ()
-            return replace(state, join_tokens=rest + left)
+            token = self._join_token(state, call, pin)
+            if self._is_repeated(state, token, call.node, pin):
+                return state
+            uses = (*token.recent, AgentKey(call.node, pin, now_s + REPEAT_S))
+            recent = uses[-RECENT_USES_MAX:] if knows(self._store.formats, "JoinToken.recent") else ()
+            rest = [one for one in state.join_tokens if one is not token]
+            used = replace(token, uses_left=token.uses_left - 1, recent=recent)
+            return replace(state, join_tokens=_unexpired([*rest, used], now_s))
 
         await self._change(spent)
         _LOG.warning(
@@ -437,7 +450,7 @@ class AgentAuthority:
             servers_by_token=state.servers_by_token,
             gossip_encrypted=bool(self._keys()),
             members=(*map(_described, self._members()), *map(self._elsewhere, self._others())),
-            tokens=tuple(map(_without_secret, state.join_tokens)),
+            tokens=tuple(_without_secret(token) for token in state.join_tokens if token.uses_left),
             revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
             datacenters=tuple(sorted(state.datacenters)),
             token=token,
@@ -506,10 +519,10 @@ class AgentAuthority:
         )
 
         def added(state: AgentTls) -> AgentTls:
-            living = tuple(one for one in state.join_tokens if now_s < one.expires_at_s)
+            living = _unexpired(state.join_tokens, now_s)
             if not state.roots:
                 raise Refused("the agents have no certificate authority yet; `mesh tls status` shows why")
-            if len(living) >= TOKENS_MAX:
+            if sum(one.uses_left > 0 for one in living) >= TOKENS_MAX:
                 raise Refused(f"there are {TOKENS_MAX} join tokens already; revoke some with `mesh join-token revoke`")
             return replace(state, join_tokens=(*living, token))
 
@@ -536,6 +549,12 @@ def secret_hash(secret: str) -> str:
     A slow password hash is unnecessary, because the secret has 122 random bits.
     """
     return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def _unexpired(tokens: Sequence[JoinToken], now_s: float) -> tuple[JoinToken, ...]:
+    """Return the join tokens that can still be used or repeated, without the uses that are too old for that."""
+    current = (replace(one, recent=tuple(use for use in one.recent if now_s < use.expires_at_s)) for one in tokens)
+    return tuple(one for one in current if now_s < one.expires_at_s and (one.uses_left or one.recent))
 
 
 def _without_secret(token: JoinToken) -> JoinTokenInfo:

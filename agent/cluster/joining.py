@@ -23,7 +23,7 @@ from agent.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import backoff_s
 from agent.system.runtime import Runtime
 from mesh.ca import agents
-from mesh.errors import ConfigError, MeshError, OutcomeUnknown, Refused, Unreachable
+from mesh.errors import ConfigError, MeshError, Refused, Unreachable
 from mesh.model.agent_tls import AgentRole, AgentTrust
 
 _LOG = logging.getLogger("mesh.agent")
@@ -140,12 +140,7 @@ async def _ask(
     port.change(trust=AgentTrust(roots=roots))
     csr_der = agents.request(key, config.node_name)
     call = JoinCall(csr_der, config.node_name, token.role, token_id=token.token_id, secret=token.secret)
-    try:
-        return decode_result(call, await pool.call(server, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S))
-    except OutcomeUnknown as error:
-        raise Refused(
-            f"{error}. This attempt may have used up the token: create a new one if it no longer works"
-        ) from error
+    return decode_result(call, await pool.call(server, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S))
 
 
 def _with_answer(config: AgentConfig, saved: SavedIdentity, answer: JoinAnswer) -> AgentConfig:

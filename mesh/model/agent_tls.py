@@ -23,6 +23,14 @@ class AgentRoot(msgspec.Struct, frozen=True):
         return f"AgentRoot(retired_at_s={self.retired_at_s})"
 
 
+class AgentKey(msgspec.Struct, frozen=True):
+    """The public key in the latest certificate issued to a node. `pin` is the key's fingerprint."""
+
+    node: str
+    pin: str
+    expires_at_s: float
+
+
 class JoinToken(msgspec.Struct, frozen=True):
     """A token that lets a new machine join the cluster. Only the hex SHA-256 of its secret is stored."""
 
@@ -34,14 +42,8 @@ class JoinToken(msgspec.Struct, frozen=True):
     uses_left: int
     node: str = "*"  # a shell pattern for the node names that may use the token
     replaces: bool = False  # the machine may take a name that is in use, with the services registered under it
-
-
-class AgentKey(msgspec.Struct, frozen=True):
-    """The public key in the latest certificate issued to a node. `pin` is the key's fingerprint."""
-
-    node: str
-    pin: str
-    expires_at_s: float
+    # The latest uses, each until it may no longer be repeated. They keep a token in the state after its last use.
+    recent: tuple[AgentKey, ...] = ()
 
 
 class OtherDatacenter(msgspec.Struct, frozen=True):

@@ -86,6 +86,8 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "AclSource.restore_id",
     "Primary.restore_id",
     "Header.restore_id",  # with it, a restore keeps the replicated ACLs and revives no removed datacenter
+    "a restore keeps the nodes of agents",
+    "JoinToken.recent",
 )
 
 LEVEL: Final = len(ADDITIONS)

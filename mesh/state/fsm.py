@@ -9,6 +9,7 @@ from mesh.model.formats import knows
 from mesh.model.slices import Sliced, finished, release
 from mesh.raft.ready import SlowApply
 from mesh.state import snapshot, transactions
+from mesh.state.agent_nodes import keep_agent_nodes
 from mesh.state.audit import Audit
 from mesh.state.bulk import BULK_COMMANDS, BulkApply, Install
 from mesh.state.store import Store
@@ -131,6 +132,8 @@ class Fsm:
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
             store.keep_replicas(self.store.replicas, index)
+            if knows(store.formats, "a restore keeps the nodes of agents"):
+                keep_agent_nodes(store, self.store, index)
             if knows(store.formats, "Header.restore_id"):
                 store.restore_id = restore_id
                 store.acl.keep_copies(self.store.acl, index)

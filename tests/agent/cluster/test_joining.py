@@ -6,14 +6,25 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from agent.ca.agent_authority import REPEAT_S
 from agent.ca.agent_certificate import load_identity, save_identity
 from agent.cluster.joining import joined_by_token, parse_join_token
 from agent.config import AgentConfig
 from agent.gossip.keyring_file import KeyringFile
-from agent.rpc.calls import CALLS, AgentTlsCall, CreateJoinToken, JoinCall, RequireTls, TrustCall
+from agent.rpc.calls import (
+    CALLS,
+    AgentTlsCall,
+    CreateJoinToken,
+    JoinCall,
+    RequireTls,
+    RevokeAgent,
+    ShowAgentTls,
+    TrustCall,
+)
 from agent.rpc.server import RpcServer
 from agent.system.runtime import Runtime
-from mesh.errors import ConfigError
+from mesh.ca import agents
+from mesh.errors import ConfigError, Refused
 from tests.support.agents.clusters import three_servers, until, world
 
 
@@ -29,6 +40,10 @@ async def closed(cluster):
 async def token_of(server, role="client", **limits) -> str:
     wanted = {"ttl_s": 60.0, "uses": 1, **limits}
     return (await server.backend.ask(AgentTlsCall(CreateJoinToken(role, **wanted)))).token
+
+
+def uses_left(server) -> int:
+    return sum(token.uses_left for token in server.cluster.store.agent_tls.join_tokens)
 
 
 def machine(token: str, name="new", **changes) -> AgentConfig:
@@ -58,6 +73,54 @@ async def test_a_server_that_joined_under_an_earlier_release_finds_its_servers_a
     KeyringFile(str(tmp_path), "local", b"").save([b"k" * 32])
     joined = await join(config)
     assert (joined.retry_join, joined.gossip_key) == (("10.0.0.1:8301",), b"k" * 32)
+
+
+def join_call(token: str, key, name="new") -> JoinCall:
+    parsed = parse_join_token(token)
+    return JoinCall(agents.request(key, name), name, "client", token_id=parsed.token_id, secret=parsed.secret)
+
+
+@pytest.mark.parametrize("uses", [1, 2])
+async def test_a_join_whose_response_was_lost_is_repeated_without_using_the_token(uses):
+    async with world(expect=1) as cluster:
+        server = await closed(cluster)
+        call = join_call(await token_of(server, uses=uses), agents.new_key())
+        for _ in range(3):
+            assert (await server.backend.ask(call)).certificate_pem
+        assert uses_left(server) == uses - 1
+        assert len((await server.backend.ask(AgentTlsCall(ShowAgentTls()))).tokens) == uses - 1
+
+
+@pytest.mark.parametrize("change", ["key", "name", "role", "secret", "revoked", "late"])
+async def test_a_used_up_token_repeats_only_the_same_join(change):
+    async with world(expect=1) as cluster:
+        server = await closed(cluster)
+        token, key = await token_of(server, ttl_s=3600.0), agents.new_key()
+        await server.backend.ask(call := join_call(token, key))
+        if change == "revoked":
+            await server.backend.ask(AgentTlsCall(RevokeAgent("new")))
+        elif change == "late":
+            cluster.clock_shifts_s["s1"] = REPEAT_S
+        changed = {
+            "key": join_call(token, agents.new_key()),
+            "name": join_call(token, key, "other"),
+            "role": replace(call, role="server"),
+            "secret": replace(call, secret="0" * 32),
+        }
+        with pytest.raises(Refused, match="join token"):
+            await server.backend.ask(changed.get(change, call))
+
+
+async def test_the_joins_of_other_hosts_do_not_end_a_joining_hosts_connection(monkeypatch, caplog):
+    monkeypatch.setattr("agent.rpc.server.RETURN_S", 0.0)
+    async with world(expect=1) as cluster:
+        server = await closed(cluster)
+        token = await token_of(server, uses=30)
+        async with trio.open_nursery() as nursery:
+            for number in range(30):
+                nursery.start_soon(join, machine(token, f"n{number}"))
+        assert "retrying" not in caplog.text
+        assert uses_left(server) == 0
 
 
 async def test_a_token_for_one_machine_lets_one_of_many_in():
@@ -138,11 +201,11 @@ async def test_a_token_for_one_machine_lets_one_in_while_leaders_change():
                 if server is not leader:
                     nursery.start_soon(attempt, server)
                     nursery.start_soon(attempt, server)
-            await until(lambda: joined or not leader.cluster.store.agent_tls.join_tokens)
+            await until(lambda: joined or not uses_left(leader))
             await leader.kill()
         assert len(joined) <= 1
         left = [server for server in cluster.servers() if server is not leader]
-        await until(lambda: not any(server.cluster.store.agent_tls.join_tokens for server in left))
+        await until(lambda: not any(map(uses_left, left)))
 
 
 @pytest.mark.parametrize("text", ["mesh1.client.x", "mesh1.client.", "x" * 5000, "mesh2.client.a.b.c@1:2", "a b\nc"])
