@@ -23,8 +23,8 @@ from agent.ca.declarations import Declaration, LeafKey
 from agent.ca.leaf_files import LeafFiles, StoredLeaf
 from agent.config.values import ROOT_CHANGE_SPREAD_S
 from agent.state.backend import Backend
-from agent.state.follow import follow
-from agent.system.backoff import backoff_s
+from agent.state.follow import follow_reads
+from agent.system.backoff import backoff_s, denial_backoff_s
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.turn import Turn
@@ -41,7 +41,7 @@ from mesh.errors import (
     UnknownToken,
 )
 from mesh.model.ca import CaRoots, IssuedLeaf
-from mesh.model.query import Answer, GetCaRoots
+from mesh.model.query import Answer, GetCaRoots, ReadOptions
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import SpiffeId, service_spiffe_id
 
@@ -53,10 +53,10 @@ CLOCK_CHECK_S = 30.0  # bounds how late a renewal is noticed if the wall clock j
 RENEWAL_PAUSE_S = 10.0  # minimum per service; prevents a renewal loop if the leader's clock is far behind
 RETRY_S_MIN = 0.25
 RETRY_S_MAX = 30.0
-BY_RIGHTS_S = 2.0, 4.0  # retry delay range after an ACL denial, which an operator may fix at any time
+BY_RIGHTS_S = 2.0, 4.0  # first retry delay after an ACL denial, which an operator may fix at any time
 SHED_RETRY_S_MAX = 60.0  # upper bound of the random retry delay after the leader's rate limit
-UNUSED_S = 72 * 3600.0  # a leaf that is not held or requested for this long is dropped
-DECLARED_UNUSED_S = 3600.0  # the same for a leaf with a namespace
+UNUSED_S = 72 * 3600.0  # a leaf that nothing holds is renewed for this long after it was last requested
+DECLARED_UNUSED_S = 3600.0  # a leaf that is not renewed, or has a namespace, is dropped after this long without use
 UNVERIFIED_RETRY_S = 2.0, 120.0  # first and longest delay before a denied namespace is requested again
 VERIFIED_UNTIL = 0.95  # of its lifetime: a leaf with a namespace is kept that long if the CA does not renew it
 RENEWED_AT_ONCE = 16  # concurrent renewals; the leader rejects CSRs that would queue for over 0.5 s
@@ -94,7 +94,8 @@ class _Entry:
         self.refusal: MeshError | None = None  # the error, if there is no leaf and a retry is unlikely to help
         self.holders = 0
         self.waiting = 0  # pending calls of `leaf`
-        self.asked_at = 0.0  # monotonic time of the last call of `leaf`
+        self.asked_at = 0.0  # monotonic time of the last call of `leaf`, or of the last release
+        self.requested_at = -math.inf  # monotonic time of the last call of `leaf`
         self.expiry_logged = False
         self.is_new = True  # the disk cache has not been checked yet
         self.is_due = False  # queued for renewal, or being renewed
@@ -212,7 +213,7 @@ class LeafManager:
         this agent already has certificates for 4096 services, and NoLeader on timeout.
         """
         entry = self._entry(LeafKey(service, declaration))
-        entry.asked_at = trio.current_time()
+        entry.asked_at = entry.requested_at = trio.current_time()
         if token and token != entry.token:
             entry.token = token
             if isinstance(entry.refusal, _BY_RIGHTS):
@@ -277,7 +278,12 @@ class LeafManager:
             if self._files is not None:
                 nursery.start_soon(self._save_roots, self._files)
             task_status.started()
-            await follow(self._backend, GetCaRoots(), self._roots_answered, rng=self._rng)
+            await follow_reads(self._read_roots, self._roots_answered, name=GetCaRoots.__name__, rng=self._rng)
+
+    async def _read_roots(self, options: ReadOptions) -> Answer[CaRoots]:
+        if self._roots.trust_domain:  # a stale read could bring back a root that was removed
+            options = replace(options, consistency="default")
+        return await self._backend.read(GetCaRoots(), options)
 
     def _entry(self, key: LeafKey) -> _Entry:
         entry = self._entries.get(key)
@@ -399,6 +405,9 @@ class LeafManager:
         try:
             await self._renew(entry)
         except MeshError as error:
+            if isinstance(error, _BY_RIGHTS) and not (entry.holders or entry.waiting):
+                await self._drop(entry)
+                return
             self._failed(entry, error)
         entry.settle()
 
@@ -406,16 +415,16 @@ class LeafManager:
         """Return True if the service's certificate is no longer needed, so that its entry can be deleted.
 
         An entry is needed while a caller holds it or waits for it. An existing certificate is also kept for 72 hours
-        after its last use.
+        after a caller of `leaf` last requested it.
         """
         if entry.holders or entry.waiting:
             return False
-        return entry.leaf is None or trio.current_time() - entry.asked_at > UNUSED_S
+        return entry.leaf is None or trio.current_time() - entry.requested_at > UNUSED_S
 
     def _abandoned(self, entry: _Entry) -> bool:
-        """Return True if a declaration's leaf has long been idle. Each new token would leave one behind."""
+        """Return True if an idle leaf should be dropped before it is due. Each departed service leaves one behind."""
         is_idle = not (entry.holders or entry.waiting) and trio.current_time() - entry.asked_at > DECLARED_UNUSED_S
-        return entry.key.declaration is not None and is_idle
+        return is_idle and (entry.key.declaration is not None or self._unused(entry))
 
     async def _drop(self, entry: _Entry) -> None:
         del self._entries[entry.key]
@@ -544,7 +553,8 @@ class LeafManager:
             pause_s = backoff_s(entry.failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
         if isinstance(error, Refused | InvalidIdentity | PermissionDenied | UnknownToken):
             entry.refusal = error if entry.leaf is None else None
-            pause_s = self._rng.uniform(*BY_RIGHTS_S) if isinstance(error, _BY_RIGHTS) else RETRY_S_MAX
+            denied_s = denial_backoff_s(entry.failures, rng=self._rng, first_s=BY_RIGHTS_S)
+            pause_s = denied_s if isinstance(error, _BY_RIGHTS) else RETRY_S_MAX
         entry.retry_at = trio.current_time() + pause_s
         is_news = not isinstance(error, _BY_RIGHTS) or entry.failures == 1
         _LOG.log(

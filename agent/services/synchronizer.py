@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from agent.services.entries import is_reserved
 from agent.services.local_state import LocalState
 from agent.state.backend import Backend
-from agent.system.backoff import backoff_s
+from agent.system.backoff import backoff_s, denial_backoff_s
 from agent.system.runtime import Runtime
 from agent.system.turn import Turn
 from mesh.anti_entropy import plan, same_check, stage
@@ -38,7 +38,7 @@ SECOND_SYNC_S = 5.0  # the second sync is early, because the first races with th
 SERVER_APPEARED_STAGGER_S = 3.0
 BATCH_SERVICES = 64  # services compared per batch: about 10 ms of work
 WRITES_MAX = 32  # concurrent writes, which the leader can commit together
-REFUSED_S = 2.0, 4.0  # range of the retry delay after a permission error
+REFUSED_S = 2.0, 4.0  # range of the first retry delay after a permission error
 WRITTEN_S_MAX = 5.0  # longest wait for the catalog before a registration returns anyway
 WRITTEN_S_AWAY = 1.0  # the same limit while syncing is failing
 _SCALE_NODES = 128  # intervals are not scaled up to this cluster size
@@ -372,10 +372,13 @@ class Synchronizer:
 
     def _note_refusal(self, service: Service, reason: str) -> None:
         """Log a denied registration and schedule a retry, since the permission may be granted later."""
-        key, retry_at = fold(service.service_id), self._runtime.now() + self._rng.uniform(*REFUSED_S)
-        if key not in self._refused or self._refused[key].reason != reason:
+        key = fold(service.service_id)
+        former = self._refused.get(key)
+        denials = former.denials + 1 if former is not None and former.reason == reason else 1
+        if denials == 1:
             _LOG.error("service %s is not in the catalog: %s", service.service_id, reason)
-        self._refused[key] = _Refusal(reason, retry_at)
+        retry_at = self._runtime.now() + denial_backoff_s(denials, rng=self._rng, first_s=REFUSED_S)
+        self._refused[key] = _Refusal(reason, retry_at, denials)
 
     async def _apply_in_known_format(self, command: Command, service: Service | None) -> CommandResult:
         """Send a catalog write, and leave out a sidecar's named ports while a server is too old to store them.
@@ -434,6 +437,7 @@ class _Refusal:
 
     reason: str
     retry_at: float
+    denials: int
 
 
 _Rows = tuple[Service | None, tuple[Check, ...], int, tuple[int, ...]]

@@ -19,7 +19,7 @@ from agent.state import follow
 from mesh.ca import authority
 from mesh.ca.leaf import pem_to_der
 from mesh.ca.svid import verify_svid
-from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, Refused
+from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, PermissionDenied, Refused
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig, IssuedLeaf
 from tests.support.credentials.certificates import KEY, NOW_S
 from tests.support.credentials.root_rotation import rotate
@@ -63,6 +63,69 @@ async def test_first_leaf_is_made_on_demand_and_then_kept(autojump_clock, backen
     assert len(backend.signed_at) == 1
     other = await manager.leaf("api")
     assert other.private_key_pem != leaf.private_key_pem
+
+
+class Denying(StateBackend):
+    """Denies all requests once `denied` is a list, and records their times there."""
+
+    denied = None
+
+    async def sign_leaf(self, *args):
+        if self.denied is None:
+            return await super().sign_leaf(*args)
+        self.denied.append(trio.current_time())
+        raise PermissionDenied("the service is not on this node")
+
+
+@pytest.fixture
+async def denying():
+    backend = Denying(WallClock(NOW_S))
+    await backend.authority.ensure_root()
+    return backend
+
+
+async def test_the_leaf_of_a_departed_service_is_not_renewed(autojump_clock, backend, nursery):
+    manager = manager_of(backend)
+    await nursery.start(manager.run)
+    release = manager.hold("job")
+    await trio.sleep(1)
+    release()
+    await rotate(backend)
+    await trio.sleep(2 * ROOT_CHANGE_SPREAD_S)
+    assert (len(backend.signed_at), manager.current("job")) == (1, None)
+
+
+async def test_the_leaf_of_a_departed_service_is_dropped_after_an_hour(autojump_clock, backend, nursery):
+    manager = manager_of(backend)
+    await nursery.start(manager.run)
+    release = manager.hold("job")
+    await trio.sleep(1)
+    release()
+    await trio.sleep(3000)
+    assert manager.current("job") is not None  # a redeployment finds it
+    await trio.sleep(1000)
+    assert manager.current("job") is None
+
+
+async def test_a_requested_leaf_is_dropped_when_its_renewal_is_denied(autojump_clock, denying, nursery):
+    manager = manager_of(denying)
+    await nursery.start(manager.run)
+    await manager.leaf("native")
+    denying.denied = []
+    await rotate(denying)
+    await trio.sleep(600)
+    assert (len(denying.denied), manager.current("native")) == (2, None)  # as the agent, and with the token
+
+
+async def test_a_denied_sidecar_retries_quickly_at_first_and_then_about_once_a_minute(autojump_clock, denying, nursery):
+    denying.denied = []
+    manager = manager_of(denying)
+    await nursery.start(manager.run)
+    manager.hold("web")
+    await trio.sleep(3 * 3600)
+    pauses = [later - earlier for earlier, later in itertools.pairwise(denying.denied[::2])]
+    assert max(pauses[:10]) <= 4
+    assert 40 <= pauses[-1] <= 80
 
 
 async def test_callers_before_the_first_root_wait_for_it(autojump_clock, nursery):
