@@ -4,6 +4,7 @@ Each service, separately registered check and TTL result has its own file (mode 
 registration is fsynced before the API caller gets a response.
 """
 
+import contextlib
 import hashlib
 import logging
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition, CheckStatus
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
+RETRY_S = 10.0  # for deferred writes
 
 _LOG = logging.getLogger("mesh.local_state")
 
@@ -72,6 +74,8 @@ class LocalFiles:
 
     def __init__(self, data_dir: Path | None) -> None:
         self._data_dir = data_dir
+        self._deferred: dict[Path, FileChange] = {}
+        self._writing = trio.Lock()  # keeps a deferred write from overtaking a later change of its file
 
     def service(self, key: str, stored: StoredService | None) -> FileChange:
         """Return a pending write of a service's file, or a pending deletion if `stored` is None.
@@ -97,7 +101,29 @@ class LocalFiles:
         """Write or delete the files in `changes`, with fsync if `durable` is true. Raises StorageFailed on failure."""
         if self._data_dir is not None and changes:
             # Cancellation does not abandon the thread, so disk and memory stay consistent.
-            await trio.to_thread.run_sync(partial(_write_all, changes, durable=durable))
+            async with self._writing if self._deferred else contextlib.nullcontext():
+                await trio.to_thread.run_sync(partial(_write_all, changes, durable=durable))
+                for change in changes:
+                    self._deferred.pop(change.path, None)
+
+    async def apply_or_defer(self, changes: Sequence[FileChange]) -> None:
+        """Apply the changes of an action that must work on a full disk too. `run` retries them if necessary."""
+        try:
+            await self.apply(changes)
+        except StorageFailed as error:
+            _LOG.error("%s; the change is in effect, but is lost if the agent restarts before it can be stored", error)
+            self._deferred |= {change.path: change for change in changes}
+
+    async def run(self) -> None:
+        """Retry the deferred changes until cancelled."""
+        while True:
+            await trio.sleep(RETRY_S)
+            async with self._writing:
+                for change in list(self._deferred.values()):
+                    with contextlib.suppress(StorageFailed):
+                        await trio.to_thread.run_sync(partial(_write_all, [change], durable=True))
+                        if self._deferred.get(change.path) is change:
+                            del self._deferred[change.path]
 
     async def read(self) -> tuple[list[StoredService], list[StoredCheck], list[StoredResult]]:
         """Return all stored services, checks and results, skipping invalid files. Raises StorageFailed."""
@@ -119,9 +145,11 @@ def _write_all(changes: Sequence[FileChange], *, durable: bool) -> None:
         except OSError as error:
             raise StorageFailed(f"{change.path}: cannot store the registration: {error.strerror}") from error
         folders.add(change.path.parent)
-    if durable:
-        for folder in sorted(folders):
+    for folder in sorted(folders) if durable else ():
+        try:
             sync_folder(folder)
+        except OSError as error:
+            raise StorageFailed(f"{folder}: cannot store the registration: {error.strerror}") from error
 
 
 def _read_all(

@@ -425,7 +425,7 @@ class LocalState:
             owner = self._without_check(earlier) if earlier else None
             if owner is not None:
                 changes += self._service_changes(owner)
-            await self._files.apply(changes)
+            await (self._files.apply_or_defer if definition.type == "maintenance" else self._files.apply)(changes)
             if owner is not None:
                 self._put_service(owner)
             self._put_check(key, entry)
@@ -554,6 +554,10 @@ class LocalState:
     def _has_own_file(self, check_key: str) -> bool:
         entry = self._checks.get(check_key)
         return entry is not None and not entry.with_service and entry.source == "api"
+
+    async def store_deferred(self) -> None:
+        """Keep trying to store a maintenance mode that began on a full disk, until cancelled."""
+        await self._files.run()
 
     async def restore(self) -> None:
         """Load the stored registrations, logging and skipping invalid files. Raises StorageFailed."""

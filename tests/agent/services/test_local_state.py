@@ -6,12 +6,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from agent.definitions import ServiceDefinition, check_definition, service_definition
+from agent.services import local_files
 from agent.services.entries import cut_output
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed
 from mesh.model.catalog import Service
+from mesh.model.check import NODE_MAINTENANCE_ID, CheckDefinition
 from mesh.proxyconfig.gateway_settings import is_managed
+from tests.support.agents.clusters import until
 
 # The machine that runs the suite may be busy: slowness is not a failure.
 unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -342,3 +345,20 @@ async def test_a_mesh_gateway_that_an_earlier_release_stored_is_not_run_until_it
 
     await state.add_service(gateway)
     assert is_managed((await restored()).service("wan"))
+
+
+@pytest.mark.parametrize("is_ended", [False, True])
+async def test_maintenance_begins_although_the_disk_fails_and_is_stored_later(tmp_path, nursery, monkeypatch, is_ended):
+    monkeypatch.setattr(local_files, "RETRY_S", 0.01)
+    state = local_state(tmp_path)
+    (tmp_path / "checks").touch()  # no check can be stored
+    with pytest.raises(StorageFailed):
+        await state.add_check(check_definition({"Name": "other", "TTL": "1h"}))
+    await state.add_check(CheckDefinition(name="Maintenance", check_id=NODE_MAINTENANCE_ID, status="critical"))
+    assert state.check(NODE_MAINTENANCE_ID).status == "critical"
+    if is_ended:
+        await state.remove_check(NODE_MAINTENANCE_ID)
+    (tmp_path / "checks").unlink()
+    nursery.start_soon(state.store_deferred)
+    await until(lambda: not state._files._deferred)
+    assert ((await restored(tmp_path)).check(NODE_MAINTENANCE_ID) is None) == is_ended
