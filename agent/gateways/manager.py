@@ -17,6 +17,7 @@ from agent.sidecars.divided import DividedPlane
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.isolation import MODE_CHECK_S
 from agent.sidecars.registrations import Registrations
+from agent.sidecars.rule_index import RuleIndex
 from agent.state.backend import Backend
 from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import ConfigError
@@ -40,7 +41,9 @@ def group_of(service: Service) -> str:
 class GatewayManager:
     """The manager of all gateways of this agent. They are keyed by their group. `scoped` is as in `ClusterFacts`."""
 
-    def __init__(self, host: GatewayHost, backend: Backend, *, scoped: bool) -> None:
+    def __init__(
+        self, host: GatewayHost, backend: Backend, *, scoped: bool, rule_index: RuleIndex | None = None
+    ) -> None:
         self._host = host
         self._cluster = ClusterFacts(
             backend,
@@ -50,6 +53,7 @@ class GatewayManager:
             on_entries=lambda _outdated: self._inputs_changed(),
             scoped=scoped,
             batch_moves=True,  # a gateway may have thousands of backends
+            rule_index=rule_index,
         )
         self._compiler = GatewayCompiler(host.facts.datacenter)
         self._registrations = Registrations(host.state)

@@ -31,6 +31,7 @@ from agent.sidecars import HostFacts, Problem, SidecarManager
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.isolation import Isolation
+from agent.sidecars.rule_index import RuleIndex
 from agent.sidecars.tracing import tracing_from_environment
 from agent.state.backends.asking import Datacenter
 from agent.state.intention_default import IntentionDefault
@@ -165,6 +166,7 @@ class Host:
             backend, runtime.random_source("intentions"), own=config.own_intention_policy, data_dir=config.data_dir
         )
         self._tracing = tracing_from_environment()
+        self._rule_index = RuleIndex(data_dir and data_dir / "rule-index")
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
         self.proxies = ProxyMonitor(self.state, self.external, self._sync_state)
@@ -227,6 +229,7 @@ class Host:
             credentials=self.credentials,
             scoped=not self._config.server,  # only a subscription stream delivers changes to several scopes together
             external=self.external,
+            rule_index=self._rule_index,
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)
@@ -249,7 +252,7 @@ class Host:
             servers=servers,
             external=self.external,
         )
-        return GatewayManager(shared, backend, scoped=not self._config.server)
+        return GatewayManager(shared, backend, scoped=not self._config.server, rule_index=self._rule_index)
 
     def _make_workers(self, data_dir: Path | None, time: ClusterTime) -> HostWorkers:
         config = self._config
@@ -358,6 +361,7 @@ class Host:
             nursery.start_soon(self._keep_running, "certificates", self.credentials.run)
             nursery.start_soon(self._keep_running, "checks", self.checks.run)
             nursery.start_soon(self._run_synchronizer)
+            nursery.start_soon(self._keep_running, "local files", self.state.store_deferred)
             nursery.start_soon(self._keep_running, "proxy owners", self.owners.run)
             nursery.start_soon(self._keep_running, "worker supervisor", self.supervisor.run)
             nursery.start_soon(self._keep_running, "default intention policy", self.intention_default.run)

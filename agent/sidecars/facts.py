@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from agent.sidecars.chains import Chains, Outdated
 from agent.sidecars.registrations import Replaced
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS, REMOTE_QUERIES, RemoteRead, awaits_import, with_result
+from agent.sidecars.rule_index import RuleIndex
 from agent.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merged, supports_scopes
 from agent.state.backend import Backend
 from agent.state.follow import follow_reads
@@ -27,9 +28,11 @@ from mesh.model.query import (
     Asks,
     ListConfigEntries,
     ListImportedHealth,
+    ListRemoteClusters,
     ListScopedEntries,
     ListServiceHealth,
     ListVirtualIps,
+    MatchIntentions,
     ReadMeta,
     ReadOptions,
     ResolvePreparedQuery,
@@ -43,6 +46,7 @@ from mesh.wire import encode
 
 _ENTRIES_USER = ""  # the user of the entries that all sidecars need: no sidecar has an empty ID
 _ENTRY_QUERIES = (ListConfigEntries, ListScopedEntries)
+_RULE_QUERIES = (*_ENTRY_QUERIES, MatchIntentions, ListRemoteClusters)
 _IN_CHAINS: Answer[object] = Answer((), ReadMeta(1))
 
 MESH_SERVICES = ListVirtualIps(with_addresses=True)
@@ -56,13 +60,14 @@ ASKED_AT_ONCE = 64  # limit on polling tasks that wait for their first result
 class _Watch:
     """One watched query and the proxy IDs of the sidecars that need it. `end` cancels its task or subscription."""
 
-    __slots__ = ("answer", "end", "query", "users")
+    __slots__ = ("answer", "end", "index", "query", "users")
 
     def __init__(self, query: Asks[object]) -> None:
         self.query = query
         self.users: set[str] = set()
         self.end: Callable[[], None] = _nothing
         self.answer: Answer[object] | None = None
+        self.index = 0  # of the latest result, which `answer` is not if the value is unchanged
 
 
 def health_of(label: str) -> Asks[tuple[ServiceHealth, ...]]:
@@ -93,6 +98,7 @@ class ClusterFacts:
         on_entries: Callable[[Outdated], None],
         scoped: bool = False,
         batch_moves: bool = False,
+        rule_index: RuleIndex | None = None,
     ) -> None:
         """`on_news` is called with each query whose result is new or has changed, and the sidecars that need it.
         `on_entries` is called when `chains` has changed. With `scoped`, `chains` has only the mesh-wide entries and
@@ -102,6 +108,7 @@ class ClusterFacts:
         self.chains = Chains(datacenter)
         self._backend = backend
         self._rng = rng
+        self._rule_index = rule_index or RuleIndex()
         self._on_news = on_news
         self._on_entries = on_entries
         self._own: dict[str, dict[str, Service]] = {}  # this host's services, by folded name and then by ID
@@ -337,6 +344,7 @@ class ClusterFacts:
                 has_result = watch.answer is not None
                 on_wait = answered if self._awaits_import(watch) else None  # other queries must not wait for an import
                 read = RemoteRead(self._backend, watch.query, self._rng, has_result=has_result, on_wait=on_wait)
+            read = partial(self._read_as_new, read) if isinstance(watch.query, _RULE_QUERIES) else read
             try:
                 with scope:
                     name = type(watch.query).__name__
@@ -345,6 +353,14 @@ class ClusterFacts:
                 answered()
 
         nursery.start_soon(ask)
+
+    async def _read_as_new(
+        self, read: Callable[[ReadOptions], Awaitable[Answer[object]]], options: ReadOptions
+    ) -> Answer[object]:
+        answer = await read(options)
+        if options.consistency == "stale" and answer.meta.index:
+            self._rule_index.require_as_new(answer.meta)
+        return answer
 
     def _take(self, key: bytes, watch: _Watch, answer: Answer[object]) -> bool:
         """Store a query's result. Return whether the backend will report the next change."""
@@ -357,6 +373,9 @@ class ClusterFacts:
         end = self._backend.tell_change(watch.query, answer.meta.index, changed) if is_stored else None
         if end is not None:
             watch.end = end
+        if isinstance(watch.query, _RULE_QUERIES) and answer.meta.index:
+            self._rule_index.note(answer.meta, watch.index)
+            watch.index = answer.meta.index
         if isinstance(watch.query, _ENTRY_QUERIES):
             self._receive_entries(key, watch, answer)
         elif watch.answer is None or watch.answer.value != answer.value:

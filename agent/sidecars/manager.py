@@ -33,6 +33,7 @@ from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, registered_sidecar
 from agent.sidecars.registrations import LocalServices, Registrations
 from agent.sidecars.render_cache import CachedRenderer
+from agent.sidecars.rule_index import RuleIndex
 from agent.sidecars.tracing import Tracing
 from agent.sidecars.wanted_configs import WantedConfigs
 from agent.state.backend import Backend
@@ -90,6 +91,7 @@ class SidecarManager:
         scoped: bool = True,
         credentials: Credentials | None = None,
         external: ExternalProxies | None = None,
+        rule_index: RuleIndex | None = None,
     ) -> None:
         """Create the manager.
 
@@ -111,7 +113,13 @@ class SidecarManager:
         self._external = external
         self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
         self._cluster = ClusterFacts(
-            backend, host.datacenter, rng, on_news=self._heard, on_entries=self._entries_changed, scoped=scoped
+            backend,
+            host.datacenter,
+            rng,
+            on_news=self._heard,
+            on_entries=self._entries_changed,
+            scoped=scoped,
+            rule_index=rule_index,
         )
         self._key_sets = key_sets or KeySets(rng)
         self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials)

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from msgspec.structs import replace
+
 from agent.acl.resolver import Resolver
 from agent.rpc.calls import OWN, Call, ElsewhereCall, PlacesCall, Principal, StatusCall
 from agent.state import permissions
@@ -27,7 +29,6 @@ from mesh.model.query import (
     ListServiceHealth,
     ListServiceNodes,
     ListServices,
-    ReadMeta,
 )
 from mesh.model.slices import Sliced
 from mesh.state import queries
@@ -244,5 +245,4 @@ class Guard:
 def _reduced(answer: Answer[AnswerT], kept: AnswerT, *, is_less: bool) -> Answer[AnswerT]:
     if kept is answer.value and not is_less:
         return answer
-    meta = answer.meta
-    return Answer(kept, ReadMeta(meta.index, meta.known_leader, meta.last_contact_s, is_less))
+    return Answer(kept, replace(answer.meta, is_less=is_less))

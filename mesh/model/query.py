@@ -492,13 +492,15 @@ class ReadMeta(msgspec.Struct, frozen=True):
     """The metadata of a read's result: its Raft index (at least 1) and how stale it may be.
 
     `last_contact_s` is the time since the server's last contact with the leader, and is 0 on the leader. `is_less` is
-    true if ACLs removed something from the result.
+    true if ACLs removed something from the result. `applied_index` is the last log entry that a follower had applied,
+    and 0 from a leader or an older release.
     """
 
     index: int
     known_leader: bool = True
     last_contact_s: float = 0.0
     is_less: bool = False
+    applied_index: int = 0
 
 
 class Answer(msgspec.Struct, Generic[AnswerT], frozen=True):

@@ -148,4 +148,5 @@ class LocalReads:
             index=max(1, index),
             known_leader=self._leadership.leader_id is not None,
             last_contact_s=min(self._last_contact_s(), NO_CONTACT_S),
+            applied_index=self._raft.status.applied_index,
         )

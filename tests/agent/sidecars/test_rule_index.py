@@ -1,0 +1,86 @@
+"""After a restart without a leader, proxies get rules only from a server that is at least as current."""
+
+import random
+
+import pytest
+import trio
+
+from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.registered import intentions_of
+from agent.sidecars.rule_index import RuleIndex
+from mesh.errors import NoLeader
+from mesh.model.command import IntentionUpsert, KvSet
+from mesh.model.intention import Intention
+from mesh.model.query import Answer, ReadMeta, ReadOptions
+from tests.support.agents.clusters import three_servers, until
+from tests.support.state.state_backend import MemoryBackend
+
+INTENTIONS = intentions_of("api")
+
+
+class Follower(MemoryBackend):
+    """A server without a leader."""
+
+    async def read(self, query, options):
+        answer = await super().read(query, options)
+        if options.consistency != "stale":
+            raise NoLeader("No cluster leader")
+        return Answer(answer.value, ReadMeta(answer.meta.index, known_leader=False, applied_index=self._index))
+
+
+async def server(kind, *actions):
+    backend = kind()
+    for action in actions:
+        await backend.apply(IntentionUpsert(Intention("web", "api", action)))
+    return backend
+
+
+async def action_after_start(backend, path):
+    """Run an agent's queries for a minute, and return the intention that its sidecar gets, if any."""
+    facts = ClusterFacts(
+        backend, "dc1", random.Random(1), on_news=lambda *_: None, on_entries=print, rule_index=RuleIndex(path)
+    )
+    facts.follow("api-sidecar", (INTENTIONS,))
+    with trio.move_on_after(60):
+        await facts.run()
+    return next((intention.action for intention in facts.value(INTENTIONS, ())), None)
+
+
+@pytest.fixture
+async def path(autojump_clock, tmp_path):
+    """The file of an agent that has enforced a deny."""
+    path = tmp_path / "rule-index"
+    assert await action_after_start(await server(MemoryBackend, "allow", "deny"), path) == "deny"
+    return path
+
+
+async def test_a_lagging_server_is_not_used_after_any_number_of_restarts(autojump_clock, path):
+    for _ in range(2):
+        assert await action_after_start(await server(Follower, "allow"), path) is None
+
+
+async def test_a_current_server_is_used_without_a_leader(autojump_clock, path):
+    assert await action_after_start(await server(Follower, "allow", "deny"), path) == "deny"
+    assert await action_after_start(await server(Follower, "allow"), path) is None
+
+
+async def test_the_leader_of_a_rebuilt_cluster_resets_the_index(autojump_clock, path):
+    assert await action_after_start(await server(MemoryBackend, "allow"), path) == "allow"
+    assert await action_after_start(await server(Follower, "allow"), path) == "allow"
+
+
+async def test_with_a_damaged_file_only_a_leader_is_used(autojump_clock, path):
+    path.write_bytes(b"")
+    assert await action_after_start(await server(Follower, "allow", "deny"), path) is None
+    assert await action_after_start(await server(MemoryBackend, "allow", "deny"), path) == "deny"
+    assert await action_after_start(await server(Follower, "allow", "deny"), path) == "deny"
+
+
+async def test_a_follower_reports_how_far_it_has_applied_the_log():
+    async with three_servers() as cluster:
+        leader = await cluster.wait_for_leader()
+        await leader.write(IntentionUpsert(Intention("web", "api", "deny")), KvSet("later", b""))
+        written, follower = leader.cluster.raft.status.applied_index, cluster.followers()[0]
+        await until(lambda: follower.cluster.raft.status.applied_index >= written)
+        meta = (await follower.backend.read(INTENTIONS, ReadOptions(consistency="stale"))).meta
+        assert meta.index < written <= meta.applied_index
