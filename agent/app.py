@@ -5,7 +5,7 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -44,6 +44,7 @@ from agent.system.process import (
     report_start,
     stop_signals,
 )
+from agent.system.reload_requests import serve_reloads
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, VERSION, BuildInfo
 from agent.telemetry.metrics import MergedMetrics, Metrics
@@ -170,6 +171,7 @@ class Agent:
         self._node_id = node_id
         self._load_again = load_again
         self._reloading = trio.Lock()
+        self._reload_error = ""  # of the latest reload
         self._is_built = trio.Event()  # set once every reloadable component exists
         self.metrics = Metrics(runtime.unix_time_s, _metric_names(config.telemetry))
         self._stop_asked = trio.Event()
@@ -227,8 +229,13 @@ class Agent:
         host = self._host = self._make_host()
         self._read_cache = ReadCache(self._backend, self._runtime, self._cluster.guard)
         self._remote_exec = RemoteExecutor(self._backend, config.node_name, enabled=not config.disable_remote_exec)
-        api = Api(config, self._runtime, self._cluster, host, self._read_cache, self.metrics)
-        routes = api.routes(self._make_events(host), request_leave=self.leave, reload=self.reload)
+        api = Api(config, self._cluster.runtime, self._cluster, host, self._read_cache, self.metrics)
+        routes = api.routes(
+            self._make_events(host),
+            request_leave=self.leave,
+            reload=self.reload,
+            reload_error=lambda: self._reload_error,
+        )
         if config.ui.enabled:
             routes = (*routes, *Pages(config, lambda: host.intention_default.displayed or "deny").routes())
         audit = AuditLog(config.audit_files, self._cluster.judge, self._runtime) if config.audit_files else None
@@ -303,6 +310,7 @@ class Agent:
             self._print_banner()
             self._watches = WatchHandlers(http.get, configured_watches(config.watches))
             self._is_built.set()
+            nursery.start_soon(serve_reloads, self.reload)
             for joining in self._joining:
                 await joining.start(nursery)
             is_over = self._stop_asked.is_set
@@ -420,10 +428,8 @@ class Agent:
             self._nursery.start_soon(self._reload_or_log)
 
     async def _reload_or_log(self) -> None:
-        try:
+        with suppress(MeshError):  # `reload` has logged it
             await self.reload()
-        except MeshError as error:
-            _LOG.error("the configuration was not reloaded: %s", error)
 
     async def reload(self) -> None:
         """Reload the configuration, and log the changed keys that need a restart.
@@ -432,29 +438,38 @@ class Agent:
         """
         await self._is_built.wait()
         async with self._reloading:
-            self._output.reopen()
-            new = await trio.to_thread.run_sync(self._load_again)
-            watches = configured_watches(new.watches)
-            tls = await self._https.build(new)
-            grpc_tls = await self._grpc.load_tls(new.tls_grpc)
-            resolver = self._dns_resolver(new)
-            self._cluster.tokens.reload(new.acl.tokens)  # first, because new services are registered with these tokens
-            self._cluster.reload_certificate(new.tls_internal_rpc)
-            await self._host.reload(new)  # the last step that can fail
-            self._http.reload(self._http_settings(new), tls)
-            self._grpc.reload(grpc_tls)
-            self._gauges.listeners = await trio.to_thread.run_sync(listener_certificates, new)
-            for dns in self._dns:
-                dns.reload(resolver)
-            self._cluster.reload(new.limits)
-            self._watches.reload(watches)
-            change_level(new.log_level)
-            self.metrics.names.filter(new.telemetry.prefix_filter, default=new.telemetry.filter_default)
-            _log_notices(new)
-            waiting = needs_restart(self._config, new)
-            if waiting:
-                _LOG.warning("these changed keys take effect only after a restart: %s", ", ".join(waiting))
-            _LOG.info("configuration reloaded")
+            try:
+                await self._reload()
+            except MeshError as error:
+                self._reload_error = str(error)
+                _LOG.error("the configuration was not reloaded: %s", error)
+                raise
+            self._reload_error = ""
+
+    async def _reload(self) -> None:
+        self._output.reopen()
+        new = await trio.to_thread.run_sync(self._load_again)
+        watches = configured_watches(new.watches)
+        tls = await self._https.build(new)
+        grpc_tls = await self._grpc.load_tls(new.tls_grpc)
+        resolver = self._dns_resolver(new)
+        self._cluster.tokens.reload(new.acl.tokens)  # first, because new services are registered with these tokens
+        self._cluster.reload_certificate(new.tls_internal_rpc)
+        await self._host.reload(new)  # the last step that can fail
+        self._http.reload(self._http_settings(new), tls)
+        self._grpc.reload(grpc_tls)
+        self._gauges.listeners = await trio.to_thread.run_sync(listener_certificates, new)
+        for dns in self._dns:
+            dns.reload(resolver)
+        self._cluster.reload(new.limits)
+        self._watches.reload(watches)
+        change_level(new.log_level)
+        self.metrics.names.filter(new.telemetry.prefix_filter, default=new.telemetry.filter_default)
+        _log_notices(new)
+        waiting = needs_restart(self._config, new)
+        if waiting:
+            _LOG.warning("these changed keys take effect only after a restart: %s", ", ".join(waiting))
+        _LOG.info("configuration reloaded")
 
     # -- startup banner
 

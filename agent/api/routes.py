@@ -124,10 +124,12 @@ class Api:
         *,
         request_leave: Callable[[], Awaitable[None]],
         reload: Callable[[], Awaitable[None]],
+        reload_error: Callable[[], str] = str,
     ) -> tuple[Route, ...]:
         """Return all routes of the HTTP API, with ACL checks applied.
 
-        `request_leave` makes the agent leave the cluster, and `reload` reloads its configuration.
+        `request_leave` makes the agent leave the cluster, and `reload` reloads its configuration. `reload_error`
+        returns why the latest reload failed, or "".
         """
         config, runtime, cluster, host = self._config, self._runtime, self._cluster, self._host
         backend, datacenter = cluster.backend, config.datacenter
@@ -140,7 +142,7 @@ class Api:
             wan=None if cluster.wan is None else cluster.wan.gossip,
             metrics=MergedMetrics(self._metrics, host.workers.stats),
             examples=host.workers.examples,
-            server_statistics=self._statistics,
+            server_statistics=lambda: self._statistics() | {"reload": {"last_error": reload_error()}},
             request_leave=request_leave,
             reload=reload,
             xds_ports=lambda: host.external.ports,

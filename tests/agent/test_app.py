@@ -5,6 +5,8 @@ import os
 import signal
 import socket
 import stat
+import subprocess
+import sys
 from contextlib import suppress
 
 import pytest
@@ -322,5 +324,36 @@ async def test_a_reload_takes_over_what_needs_no_restart(tmp_path, nursery):
             assert agent.request("GET", "/v1/catalog/nodes")[0] == 429
             assert json.loads(agent.get("/v1/agent/self"))["Meta"]["rack"] == "9"
         assert agent.stop() == 0
+    finally:
+        agent.kill()
+
+
+@pytest.mark.e2e
+def test_a_reload_by_process_id_needs_no_token_and_reports_its_failure(tmp_path):
+    file = tmp_path / "more.json"
+    file.write_text(
+        json.dumps({"acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root"}}})
+    )
+    valid = file.read_text()
+    agent = AgentProcess("n1", tmp_path, "-dev", f"-config-file={file}")
+
+    def mesh(*arguments):
+        done = subprocess.run([sys.executable, "-m", "agent", *arguments], capture_output=True, text=True)
+        return done.returncode, done.stdout + done.stderr
+
+    def diagnosis():
+        return mesh("check", f"-http-addr={agent.address}:8500", "-token=root")[1]
+
+    try:
+        agent.start()
+        wait_until(lambda: mesh("reload", f"-pid={agent.running.pid}")[0] == 0)
+        file.write_text("{")
+        status, output = mesh("reload", f"-pid={agent.running.pid}")
+        assert (status, str(file) in output) == (1, True)
+        wait_until(lambda: "the latest reload failed" in diagnosis())
+        file.write_text(valid)
+        assert mesh("reload", f"-pid={agent.running.pid}")[0] == 0
+        assert "the latest reload failed" not in diagnosis()
+        assert "not a running agent" in mesh("reload", f"-pid={os.getppid()}")[1]
     finally:
         agent.kill()

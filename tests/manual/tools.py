@@ -57,8 +57,12 @@ def systemctl(*arguments: str) -> None:
     if verb in ("enable", "disable") and "--now" in arguments:
         verb = "start" if verb == "enable" else "stop"
     assert verb in ("start", "stop", "restart", "reload", "daemon-reload"), arguments
-    if verb == "reload" and not _signal(signal.SIGHUP):
+    if verb == "reload" and not _signal(0):
         sys.exit("mesh.service is not active, cannot reload.")
+    if verb == "reload":
+        with LOG.open("ab") as log:
+            if subprocess.run(["mesh", "reload", f"-pid={PID_FILE.read_text()}"], stdout=log, stderr=log).returncode:
+                sys.exit("Job for mesh.service failed.")
     if verb in ("stop", "restart") and _signal(signal.SIGTERM, wait_s=TIMEOUT_STOP_S):
         _signal(signal.SIGKILL, wait_s=TIMEOUT_STOP_S)
     if verb in ("start", "restart"):

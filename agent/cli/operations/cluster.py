@@ -8,6 +8,7 @@ from agent.cli.common.client import CallFailed, Json, connect, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.security.agent_tls import tell_if_open
+from mesh.errors import MeshError
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 
@@ -103,10 +104,23 @@ def leave(**_: object) -> None:
 
 
 @click.command(cls=GoCommand)
+@click.option(
+    "-pid",
+    type=click.IntRange(1),
+    help="Reload the local agent with this process ID, without the API. Needs root or the agent's user, and no token.",
+)
 @api_flags
-def reload(**_: object) -> None:
+def reload(pid: int | None, **_: object) -> None:
     """Reload the agent's configuration. The agent logs the changed keys that need a restart."""
-    connect().put("/v1/agent/reload")
+    if pid is None:
+        connect().put("/v1/agent/reload")
+    else:
+        from agent.system.reload_requests import request_reload  # imports Trio, which the other commands do not need
+
+        try:
+            request_reload(pid)
+        except MeshError as error:
+            raise CallFailed(str(error)) from error
     click.echo("Configuration reload triggered")
 
 
