@@ -72,7 +72,7 @@ async def follow_reads(
         except MeshError as error:
             contact(reached=False)
             failures += 1
-            stale = index == 0 and isinstance(error, NoLeader)
+            stale = not stale and index == 0 and isinstance(error, NoLeader)  # in turn, since a leader may be back
             pause_s = backoff_s(failures, rng=rng, first_s=BACKOFF_S_MIN, last_s=BACKOFF_S_MAX)
             if trio.current_time() - started >= _HELD_S:
                 pause_s = 0.0

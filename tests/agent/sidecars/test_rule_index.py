@@ -1,13 +1,15 @@
 """After a restart without a leader, proxies get rules only from a server that is at least as current."""
 
 import random
+from functools import partial
 
 import pytest
 import trio
 
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import intentions_of
-from agent.sidecars.rule_index import RuleIndex
+from agent.sidecars.remote_reads import REMOTE_CLUSTERS
+from agent.sidecars.rule_index import COMPLETE_S, RuleIndex
 from mesh.errors import NoLeader
 from mesh.model.command import IntentionUpsert, KvSet
 from mesh.model.intention import Intention
@@ -35,15 +37,24 @@ async def server(kind, *actions):
     return backend
 
 
-async def action_after_start(backend, path):
-    """Run an agent's queries for a minute, and return the intention that its sidecar gets, if any."""
+async def action_after_start(backend, path, *, later=None, queries=(INTENTIONS, REMOTE_CLUSTERS)):
+    """Run an agent's queries, and return the intention that its sidecar gets, if any. `later` is called halfway."""
     facts = ClusterFacts(
         backend, "dc1", random.Random(1), on_news=lambda *_: None, on_entries=print, rule_index=RuleIndex(path)
     )
-    facts.follow("api-sidecar", (INTENTIONS,))
-    with trio.move_on_after(60):
-        await facts.run()
-    return next((intention.action for intention in facts.value(INTENTIONS, ())), None)
+    facts.follow("api-sidecar", queries)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(facts.run)
+        await trio.sleep(2 * COMPLETE_S)
+        if later is not None:
+            await later()
+        await trio.sleep(2 * COMPLETE_S)
+        nursery.cancel_scope.cancel()
+    return next((intention.action for intention in facts.value(INTENTIONS, ()) if facts.complete), None)
+
+
+def rule(backend, action):
+    return partial(backend.apply, IntentionUpsert(Intention("web", "api", action)))
 
 
 @pytest.fixture
@@ -64,15 +75,32 @@ async def test_a_current_server_is_used_without_a_leader(autojump_clock, path):
     assert await action_after_start(await server(Follower, "allow"), path) is None
 
 
-async def test_the_leader_of_a_rebuilt_cluster_resets_the_index(autojump_clock, path):
-    assert await action_after_start(await server(MemoryBackend, "allow"), path) == "allow"
+async def test_all_rules_arrive_once_there_is_a_leader_again(autojump_clock, path):
+    backend = await server(MemoryBackend, "allow", "deny")
+    backend.failure = NoLeader("No cluster leader")
+
+    async def elect():
+        backend.failure = None
+
+    assert await action_after_start(backend, path, later=elect) == "deny"
+
+
+async def test_a_start_that_ends_before_the_rules_arrive_keeps_the_index(autojump_clock, path):
+    await action_after_start(await server(MemoryBackend, "allow", "deny"), path, queries=(REMOTE_CLUSTERS,))
+    assert await action_after_start(await server(Follower, "allow"), path) is None
+
+
+async def test_a_change_in_a_rebuilt_cluster_resets_the_index(autojump_clock, path):
+    backend = await server(MemoryBackend)
+    assert await action_after_start(backend, path, later=rule(backend, "allow")) == "allow"
     assert await action_after_start(await server(Follower, "allow"), path) == "allow"
 
 
 async def test_with_a_damaged_file_only_a_leader_is_used(autojump_clock, path):
     path.write_bytes(b"")
     assert await action_after_start(await server(Follower, "allow", "deny"), path) is None
-    assert await action_after_start(await server(MemoryBackend, "allow", "deny"), path) == "deny"
+    backend = await server(MemoryBackend, "allow")
+    assert await action_after_start(backend, path, later=rule(backend, "deny")) == "deny"
     assert await action_after_start(await server(Follower, "allow", "deny"), path) == "deny"
 
 
