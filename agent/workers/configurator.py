@@ -81,6 +81,7 @@ class Configurator:
                 await self._drainer.drain_predecessor(place)
             except (ConfigError, Refused) as error:
                 _LOG.error("a newly started proxy worker cannot apply the current configuration: %s", error)
+                await self._drainer.drain_failed(place)
 
     async def _bind(
         self, config: WorkerConfig, keys: Collection[ListenerKey], places: Sequence[int]

@@ -46,6 +46,11 @@ class Drainer:
         if predecessor is not None:
             await self.drain(predecessor)
 
+    async def drain_failed(self, place: Place) -> None:
+        """Drain or kill a slot's failed worker, although no replacement serves. Its rules are no longer updated."""
+        if place.predecessor is not None and place.predecessor.failure:
+            await self.drain_predecessor(place)
+
     async def drain_without_handover(self, places: Iterable[Place]) -> None:
         """Drain the old workers that use version 1 of the control protocol.
 

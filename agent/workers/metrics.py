@@ -7,7 +7,7 @@ import trio
 from agent.system.subscribers import Subscribers
 from agent.workers.place import Worker
 from agent.workers.statistics import WorkerStatistics
-from mesh.errors import Unreachable
+from mesh.errors import LimitExceeded, Unreachable
 
 
 class WorkerMetrics:
@@ -21,12 +21,12 @@ class WorkerMetrics:
     async def collect(self, workers: Iterable[Worker], starts: int) -> str:
         """Return the merged metrics as Prometheus text, or "" without workers. Raises Unreachable if none responds."""
         texts: dict[int, str] = {}
-        failures: list[Unreachable] = []
+        failures: list[LimitExceeded | Unreachable] = []
 
         async def ask(worker: Worker) -> None:
             try:
                 texts[worker.pid] = await worker.statistics()
-            except Unreachable as error:
+            except (LimitExceeded, Unreachable) as error:
                 failures.append(error)
 
         async with trio.open_nursery() as nursery:

@@ -310,8 +310,7 @@ class WorkerSupervisor:
             failures = 1 if trio.current_time() - started > STEADY_S else failures + 1
             if failures >= FAILURES_MAX:
                 self._sockets.close_place(place.number)
-                if place.predecessor is not None and place.predecessor.failure:
-                    await self._drainer.drain_predecessor(place)  # no replacement has come
+                await self._drainer.drain_failed(place)
             pause_s = backoff_s(failures, rng=self._rng, first_s=RESTART_S_MIN, last_s=RESTART_S_MAX)
             if not self._stopping:
                 self._metrics.restarts.tell()
@@ -352,6 +351,8 @@ class WorkerSupervisor:
                         pass  # this agent drained the worker, and closed the connection during a ping
                     elif watched.client.over.is_set():
                         raise
+                    elif self._configurator.accepted is None:
+                        watched.kill(f"{error}, and this agent has no configuration for a replacement yet")
                     else:
                         place.give_up(watched, str(error))
                 if place.worker is watched:

@@ -26,12 +26,12 @@ PASSED_OVER_MAX = 4096  # skipped endpoints reported per worker
 async def _ask_all(workers: tuple[Worker, ...], request: Request) -> dict[int, Reply]:
     """Send a request to all workers and return the replies by process ID. Raises Unreachable if all fail."""
     replies: dict[int, Reply] = {}
-    failures: list[Unreachable] = []
+    failures: list[LimitExceeded | Unreachable] = []
 
     async def ask(worker: Worker) -> None:
         try:
             replies[worker.pid] = await worker.client.call(request, timeout_s=CALL_TIMEOUT_S)
-        except Unreachable as error:
+        except (LimitExceeded, Unreachable) as error:
             failures.append(error)
 
     async with trio.open_nursery() as nursery:

@@ -273,6 +273,24 @@ async def test_hung_worker_is_killed_and_replaced(tmp_path, nursery, reaper, mon
     assert caplog.messages.index(f"started worker {supervisor.pid}") < caplog.messages.index(killed)
 
 
+async def test_hung_worker_is_killed_if_the_agent_has_no_configuration(tmp_path, nursery, reaper, monkeypatch, caplog):
+    former = new(tmp_path)
+    await nursery.start(former.run)
+    with trio.fail_after(DEADLINE_S):
+        await former.configure(EMPTY)
+    reaper.append(hung := former.pid)
+    await former.stop(drain=False)
+    monkeypatch.setattr(supervisor_module, "PING_INTERVAL_S", 0.1)
+    monkeypatch.setattr(supervisor_module, "PING_TIMEOUT_S", 0.5)
+    supervisor = new(tmp_path)
+    await nursery.start(supervisor.run)
+    await until(lambda: supervisor.pid == hung)
+    os.kill(hung, signal.SIGSTOP)
+    await gone(hung)
+    await until(lambda: supervisor.fresh)
+    assert "no configuration for a replacement yet" in caplog.text
+
+
 async def test_paused_worker_survives_queries_that_time_out_and_a_new_sidecar(tmp_path, nursery, reaper, monkeypatch):
     monkeypatch.setattr(place_module, "CALL_TIMEOUT_S", 0.05)
     supervisor, paused = await paused_worker(tmp_path, nursery, reaper)
