@@ -23,7 +23,7 @@ from agent.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import backoff_s
 from agent.system.runtime import Runtime
 from mesh.ca import agents
-from mesh.errors import ConfigError, MeshError, Refused, Unreachable
+from mesh.errors import ConfigError, MeshError, OutcomeUnknown, Refused, Unreachable
 from mesh.model.agent_tls import AgentRole, AgentTrust
 
 _LOG = logging.getLogger("mesh.agent")
@@ -76,7 +76,7 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
         # Earlier releases stored no seeds. The token has the servers' hosts, though not their gossip ports.
         guessed = tuple(join_address((host, config.ports.serf_lan)) for host, _ in token.servers)
         return _as_member(config, saved.seeds or guessed)
-    failures = 0
+    failures, hint = 0, ""
     rng = runtime.random_source("join-token")
     while True:
         for server in token.servers:
@@ -84,8 +84,10 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
                 answer = await _join(config, runtime, token, saved, server)
                 return _with_answer(config, saved, answer)
             except Refused as error:
-                raise ConfigError(f"join_token: the cluster rejected this agent: {error}") from error
+                raise ConfigError(f"join_token: the cluster rejected this agent: {error}{hint}") from error
             except MeshError as error:
+                if isinstance(error, OutcomeUnknown):
+                    hint = "; an earlier attempt got no response, and servers before 0.4 count it as a use"
                 _LOG.warning("joining with the join token through %s failed: %s; retrying", join_address(server), error)
         failures += 1
         await trio.sleep(backoff_s(failures, rng=rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
