@@ -162,15 +162,16 @@ class AclMode(msgspec.Struct, frozen=True, tag=True):
     modify_index: int = 0
 
 
-class AclSource(msgspec.Struct, frozen=True):
+class AclSource(msgspec.Struct, frozen=True, omit_defaults=True):
     """A position in ACL replication: the ID of the source cluster and a Raft index in that cluster.
 
     `restore_id` identifies the source's last restore. Earlier releases store neither it nor the source's name. `index`
     is 0 in a datacenter that does not replicate.
     """
 
-    cluster_id: str = ""
-    index: int = 0
+    # Fields with a factory are never omitted, so a position without the newer fields is encoded as in those releases.
+    cluster_id: str = msgspec.field(default_factory=str)
+    index: int = msgspec.field(default_factory=int)
     datacenter: str = ""
     restore_id: str = ""
 

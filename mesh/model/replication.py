@@ -62,11 +62,12 @@ def unpacked_replicas(data: bytes) -> tuple[Replica, ...]:
     return _REPLICAS.decode(inflated(data, "the replicated config entries")) if data else ()
 
 
-class Primary(msgspec.Struct, frozen=True):
+class Primary(msgspec.Struct, frozen=True, omit_defaults=True):
     """The identity of a primary datacenter, and of its last restore from a backup."""
 
-    datacenter: str = ""
-    cluster_id: str = ""
+    # Fields with a factory are never omitted, so a primary without `restore_id` is encoded as in earlier releases.
+    datacenter: str = msgspec.field(default_factory=str)
+    cluster_id: str = msgspec.field(default_factory=str)
     restore_id: str = ""
 
 

@@ -105,8 +105,8 @@ def test_a_demo_whose_agents_fail_shows_their_reason_and_keeps_their_logs(tmp_pa
         _COMMAND, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=READY_S, cwd=_ROOT, env=environment
     )
     assert result.returncode == 1
-    # Of the first to end.
-    told = re.search(r"(server-\d\.log): ImportError: no cryptography on this host", result.stderr)
+    # The demo reports the agent that exits first, which may be any of them.
+    told = re.search(r"((?:server|client)-\d\.log): ImportError: no cryptography on this host", result.stderr)
     assert told, result.stderr
     (folder,) = tmp_path.glob("mesh-demo-*")
     assert f"All logs are kept in {folder}" in result.stderr

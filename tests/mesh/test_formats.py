@@ -22,11 +22,6 @@ def choices(text: str) -> set[str]:
     return set(text.partition(" = ")[0].split(" | "))
 
 
-def only_gained_fields(was: str, now: str) -> bool:
-    """Return whether the default is a struct that has more fields now. They are checked with that struct."""
-    return was.endswith("}") and now.startswith(f"{was[:-1]},")
-
-
 @pytest.mark.parametrize("recorded", SCHEMAS, ids=lambda path: path.parent.name)
 def test_whatever_the_log_and_its_snapshots_have_gained_is_declared(recorded: Path) -> None:
     released, current = json.loads(recorded.read_text()), schema()
@@ -37,7 +32,7 @@ def test_whatever_the_log_and_its_snapshots_have_gained_is_declared(recorded: Pa
         assert struct in current, f"{struct} is gone, and a released version's log may hold it"
         for field, was in fields.items():
             name, now = f"{struct}.{field}", current[struct].get(field, "nothing")
-            if now != was and not only_gained_fields(was, now):
+            if now != was:
                 assert choices(was) < choices(now), f"{name} was {was!r} and is {now!r}: logs hold the old one"
                 for value in choices(now) - choices(was):
                     assert f"{name}={value.strip(chr(39))}" in ADDITIONS, HOW.format(f"{name}={value}")
