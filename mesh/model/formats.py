@@ -91,6 +91,7 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "AclToken.gateway",
     "CaRoot.issuer_chain_pem",
     "CaRoot.is_pending",
+    "a restore keeps credentials",
 )
 
 LEVEL: Final = len(ADDITIONS)

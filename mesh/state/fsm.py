@@ -12,6 +12,7 @@ from mesh.state import snapshot, transactions
 from mesh.state.agent_nodes import keep_agent_nodes
 from mesh.state.audit import Audit
 from mesh.state.bulk import BULK_COMMANDS, BulkApply, Install
+from mesh.state.kept_credentials import keep_credentials
 from mesh.state.store import Store
 from mesh.state.watch import AUDIT, EVERYTHING, WatchKey
 
@@ -134,6 +135,8 @@ class Fsm:
             store.keep_replicas(self.store.replicas, index)
             if knows(store.formats, "a restore keeps the nodes of agents"):
                 keep_agent_nodes(store, self.store, index)
+            if knows(store.formats, "a restore keeps credentials"):
+                keep_credentials(store, self.store, index)
             if knows(store.formats, "Header.restore_id"):
                 store.restore_id = restore_id
                 store.acl.keep_copies(self.store.acl, index)

@@ -1,24 +1,13 @@
 """A restore keeps the catalog entries of agents, and restores all others."""
 
-import zlib
-
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
-from mesh.model.command import COMMAND_CODEC, Applied, FormatsBegin, Register, RestoreChunk, RestoreEnd, SessionCreate
-from mesh.model.formats import ADDITIONS, LEVEL
+from mesh.model.command import Register, SessionCreate
+from mesh.model.formats import ADDITIONS
 from mesh.model.session import Session
-from mesh.state.fsm import Fsm
-from mesh.state.store import Store
+from tests.mesh.state.restores import restore, state
 
 ID, OTHER_ID = "11111111-1111-1111-1111-111111111111", "22222222-2222-2222-2222-222222222222"
-
-
-def state(*commands, level=LEVEL, cluster_id="one"):
-    fsm = Fsm(Store())
-    for index, command in enumerate((FormatsBegin(level), *commands), 2):
-        assert isinstance(fsm.apply(index, COMMAND_CODEC.encode(command)), Applied)
-    fsm.store.roots.cluster_id = cluster_id
-    return fsm
 
 
 def agent(instance, status="passing", *, node="host", node_id=ID):
@@ -31,14 +20,6 @@ def agent(instance, status="passing", *, node="host", node_id=ID):
 
 def external(instance):
     return Register(Node("external", "10.0.0.2"), Service("db", instance))
-
-
-def restore(current, backup):
-    data = zlib.compress(b"".join(backup.snapshot()()))
-    current.apply(100, COMMAND_CODEC.encode(RestoreChunk("r", 0, data)))
-    assert current.apply(101, COMMAND_CODEC.encode(RestoreEnd("r", len(data)))).work()() == Applied(101)
-    Fsm(Store()).restore(101, current.snapshot()())  # the result is consistent
-    return current.store
 
 
 def test_a_redeployed_service_stays_and_an_external_one_is_restored():

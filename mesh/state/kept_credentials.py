@@ -1,0 +1,41 @@
+"""The credentials that a restore keeps, because running proxies depend on them or an operator has withdrawn them."""
+
+from msgspec.structs import replace
+
+from mesh.model.acl import AclToken
+from mesh.model.command import AclDelete, AclSet, RemoteClusterSet
+from mesh.names import fold
+from mesh.state.roots import RootsTable
+from mesh.state.store import Store
+
+
+def keep_credentials(backup: Store, current: Store, index: int) -> None:
+    """Copy the service CA, the remote clusters' roots and the gateways' tokens from the current state into a backup."""
+    if _continues(current.roots, backup.roots):
+        backup.roots = current.roots
+    for origin, now in sorted(current.remotes.clusters.items()):
+        former = backup.remotes.clusters.get(origin)
+        if former is not None and former.trust_domain == now.trust_domain and now.roots_pem:
+            backup.remotes.apply(RemoteClusterSet(replace(former, roots_pem=now.roots_pem)), index, set())
+    revoked = set(map(fold, current.agent_tls.revoked))
+    for accessor, row in sorted(backup.acl.of_kind("token")):
+        if isinstance(row, AclToken) and row.gateway is not None and fold(row.gateway.node) in revoked:
+            backup.acl.apply(AclDelete("token", (accessor,)), index, set())
+    for _, row in sorted(current.acl.of_kind("token")):
+        if isinstance(row, AclToken) and row.gateway is not None:
+            backup.acl.apply(AclSet(row), index, set())
+
+
+def _continues(current: RootsTable, backup: RootsTable) -> bool:
+    """Return whether the current CA is the backup's, or a later state of it.
+
+    A new cluster can be given the trust domain of a lost one. Its first root therefore succeeds no other.
+    """
+    if current.cluster_id != backup.cluster_id or not (current.rows and backup.rows):
+        return False
+    ours, theirs = current.active(), backup.active()
+    if ours.root_id == theirs.root_id:
+        return True
+    is_rotated = ours.create_index != current.config.create_index
+    # Neither order is enough alone: a rebuilt cluster counts its indexes again, and an operator's root may be old.
+    return is_rotated and (ours.create_index > theirs.create_index or ours.not_before_s > theirs.not_before_s)
