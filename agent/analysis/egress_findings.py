@@ -1,5 +1,6 @@
-"""Findings about gateways that lead to external hosts."""
+"""Findings about gateways that mesh services call, or that lead to external hosts."""
 
+import shlex
 from collections.abc import Iterator, Sequence
 
 from agent.analysis.findings import Finding, some_names
@@ -10,15 +11,16 @@ from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from mesh.model.intention import Intention
 from mesh.model.query import ListIntentions, ReadOptions
-from mesh.proxyconfig.egress_gateway import EgressAccess
+from mesh.proxyconfig.gateway_callers import CallerAccess
 from mesh.proxyconfig.remote_endpoints import Remotes
 
 
 async def egress_findings(
     backend: Backend, state: GatewayState, datacenter: str, default_allow: DefaultAllow
 ) -> tuple[Finding, ...]:
-    """Find the external hosts that a gateway denies to every caller, or whose intentions it cannot enforce."""
-    if not (state.compiled.gateways and state.config.policies.outside):
+    """Find the backends that a gateway denies to every caller, and the hosts whose intentions it cannot enforce."""
+    listeners = (one for gateway in state.compiled.gateways for one in gateway.listeners)
+    if not any(state.config.policies.outside or (one.tls and one.tls.mesh_clients) for one in listeners):
         return ()
     intentions = await backend.read(ListIntentions(), ReadOptions())
     # An intention that ACLs hide may allow a caller.
@@ -30,18 +32,19 @@ def _find(
     state: GatewayState, intentions: Sequence[Intention], datacenter: str, *, default_allow: bool
 ) -> Iterator[Finding]:
     for view in gateway_views(state, "", datacenter, Remotes()):
-        access = EgressAccess(view.name, intentions, default_allow=default_allow, audit=view.facts.is_audit)
+        access = CallerAccess(view.name, intentions, default_allow=default_allow, audit=view.facts.is_audit)
         closed, unguarded = set[str](), set[str]()
         for chain in (chain for listener in view.rendered.config.gateway for chain in listener.chains):
-            if routes := view.rendered.egress.get(chain.name):
-                hosts = {host.name for some in routes.hosts.values() for host in some}
+            if routes := view.rendered.backends.get(chain.name):
+                hosts = {host.name for one in routes.by_domain.values() for host in one.hosts}
                 if chain.mesh_tls:
-                    closed.update(filter(access.is_closed, hosts))
-                elif routes.is_dedicated:
+                    services = (name for one in routes.by_domain.values() for name in one.services)
+                    closed.update(filter(access.is_closed, hosts.union(services)))
+                elif routes.is_for_egress:
                     unguarded.update(filter(access.is_restricted, hosts))
         if closed:
             text = f"the gateway denies every call to {some_names(closed)}, because no intention allows a caller"
-            yield Finding("egress-denied", view.name, text, f"mesh intention create CALLER {view.name}")
+            yield Finding("egress-denied", view.name, text, f"mesh intention create CALLER {shlex.quote(min(closed))}")
         if unguarded:
             text = (
                 f"the gateway cannot enforce the intentions of {some_names(unguarded)}: its listener does not "

@@ -143,7 +143,7 @@ class EdgeSource:
         self._compiler = compiler
         self._backends = Backends(key, cluster)
         self._has_wildcard = False
-        self._has_mesh_egress = False
+        self._has_mesh_callers = False
         self._resumes_at = 0.0
         self._proxy_id = ""
         self._loading_until: float | None = None
@@ -182,8 +182,8 @@ class EdgeSource:
         entitlement = self._entitlement(registration)
         remotes = cluster.value(REMOTE_CLUSTERS, ())
         needs = await _computed(config, partial(self._renderer.needs, config, service, entitlement, remotes))
-        if (needs.has_wildcard, needs.has_mesh_egress) != (self._has_wildcard, self._has_mesh_egress):
-            self._has_wildcard, self._has_mesh_egress = needs.has_wildcard, needs.has_mesh_egress
+        if (needs.has_wildcard, needs.has_mesh_callers) != (self._has_wildcard, self._has_mesh_callers):
+            self._has_wildcard, self._has_mesh_callers = needs.has_wildcard, needs.has_mesh_callers
             return Waiting(until=trio.current_time())
         await self._backends.follow(needs.targets, needs.inlined)
         if (loading := self._follow_credentials(service, needs, needs_all=needs_all)) is not None:
@@ -207,7 +207,7 @@ class EdgeSource:
             entitlement=entitlement,
             registered=lambda name: cluster.value(ListServiceHealth(name), ()),
             named_leaf=named_leaf,
-            intentions=cluster.value(ListIntentions(), ()) if needs.has_mesh_egress else (),
+            intentions=cluster.value(ListIntentions(), ()) if needs.has_mesh_callers else (),
         )
         former = served.get(service.service_id)
         result = await _computed(config, partial(self._renderer.render, facts, former))
@@ -239,7 +239,7 @@ class EdgeSource:
         queries = scope_queries((GATEWAYS, *sidecar_scopes(service, proxy, (), cluster.chains)))
         queries.append(cast(Asks[object], calls_of(service.service)))  # for the backends that have no sidecar
         queries += cast(tuple[Asks[object], ...], (REMOTE_CLUSTERS, MESH_GATEWAYS))
-        if self._has_mesh_egress:  # any name under a wildcard host may have intentions
+        if self._has_mesh_callers:  # any name under a wildcard host may have intentions
             queries.append(cast(Asks[object], ListIntentions()))
         cluster.follow(self._key, (*queries, cast(Asks[object], MESH_SERVICES)) if self._has_wildcard else queries)
         if not cluster.has_entries or self._key in cluster.waiting():

@@ -25,7 +25,6 @@ from mesh.model.intention import Intention
 from mesh.model.permission import PATH
 from mesh.model.remotes import RemoteCluster
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TerminatedTls
-from mesh.proxyconfig.egress_gateway import EgressAccess, EgressRoutes, backend_hosts
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway_backends import (
@@ -39,6 +38,7 @@ from mesh.proxyconfig.gateway_backends import (
     routed_connections,
     routed_host,
 )
+from mesh.proxyconfig.gateway_callers import CallerAccess, ChainBackends, backends_of, combined, routed_backends
 from mesh.proxyconfig.gateway_settings import EGRESS_DEFAULTS, GatewaySettings, gateway_settings
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.off_mesh import tls_settings
@@ -72,7 +72,7 @@ class GatewayFacts:
     entitlement: Entitlement = UNRESTRICTED
     registered: InstancesOf = lambda _service: ()  # like `instances`, for the services' own registrations
     named_leaf: Credential | None = None  # the mesh certificate with DNS names, which clients get instead
-    intentions: tuple[Intention, ...] = ()  # all of them, if `GatewayNeeds.has_mesh_egress`
+    intentions: tuple[Intention, ...] = ()  # all of them, if `GatewayNeeds.has_mesh_callers`
 
 
 class GatewayNeeds(NamedTuple):
@@ -87,13 +87,13 @@ class GatewayNeeds(NamedTuple):
     authorities: tuple[CredentialRef, ...]
     has_wildcard: bool = False  # the compiler needs the list of mesh services
     originated: tuple[ClientTls, ...] = ()  # the settings towards backends, which need certificates too
-    has_mesh_egress: bool = False  # a listener with the mesh's mTLS leads to an external host
+    has_mesh_callers: bool = False  # a listener has the mesh's mTLS
 
 
 class RenderedGateway(NamedTuple):
     """A gateway's configuration. `problems` concern a listener, and `warnings` the rest.
 
-    `members` has the listeners of each socket, by address and port. `egress` is by the name of the filter chain.
+    `members` has the listeners of each socket, by address and port. `backends` is by the name of the filter chain.
     """
 
     config: SidecarConfig
@@ -101,7 +101,7 @@ class RenderedGateway(NamedTuple):
     warnings: tuple[str, ...]
     key_sources: tuple[KeySource, ...]
     members: Mapping[tuple[str, int], tuple[Member, ...]]
-    egress: Mapping[str, EgressRoutes] = {}
+    backends: Mapping[str, ChainBackends] = {}
 
 
 class _Routes(NamedTuple):
@@ -125,7 +125,7 @@ class _Plan(NamedTuple):
     problems: tuple[ListenerProblem, ...]
     needs: GatewayNeeds
     datacenters: tuple[str, ...]
-    egress: Mapping[str, EgressRoutes]  # of the filter chains that lead to external hosts
+    backends: Mapping[str, ChainBackends]  # of the filter chains that have the mesh's mTLS or lead to external hosts
 
 
 def as_proxy(service: Service, config: EffectiveConfig) -> Service:
@@ -141,7 +141,7 @@ class GatewayRenderer:
         self._compiler = compiler or GatewayCompiler(datacenter)
         self._targets = GatewayTargets(datacenter)
         self._plan: _Plan | None = None
-        self._access: tuple[object, EgressAccess] | None = None  # with its inputs
+        self._access: tuple[object, CallerAccess] | None = None  # with its inputs
 
     def needs(
         self,
@@ -158,7 +158,7 @@ class GatewayRenderer:
         own, proxy = facts.proxy, facts.proxy.service.proxy
         assert proxy is not None, "the service comes from `as_proxy`"
         plan = self._planned(own.config, own.service, facts.entitlement, own.remotes)
-        rendering = _Rendering(facts, plan, self._targets, self._egress_access(facts))
+        rendering = _Rendering(facts, plan, self._targets, self._caller_access(facts))
         warnings = rendering.warnings
         settings = gateway_settings(proxy.config, public_address(own, proxy), warnings)
         self._targets.begin(
@@ -180,14 +180,14 @@ class GatewayRenderer:
             tuple(dict.fromkeys(warnings)),
             tuple(dict.fromkeys(one.source for one in rendering.issuers if one.source is not None)),
             rendering.members,
-            plan.egress,
+            plan.backends,
         )
 
-    def _egress_access(self, facts: GatewayFacts) -> EgressAccess:
+    def _caller_access(self, facts: GatewayFacts) -> CallerAccess:
         name, default_allow, audit = facts.proxy.service.service, facts.proxy.host.default_allow, facts.proxy.is_audit
         inputs = name, facts.intentions, default_allow, audit
         if self._access is None or self._access[0] != inputs:
-            self._access = inputs, EgressAccess(name, facts.intentions, default_allow=default_allow, audit=audit)
+            self._access = inputs, CallerAccess(name, facts.intentions, default_allow=default_allow, audit=audit)
         return self._access[1]
 
     def failed_conditions(self) -> set[str]:
@@ -220,10 +220,9 @@ class GatewayRenderer:
         labels = labels_of(service.service, service.meta, service.tags)
         resolved = self._targets.take(config.seen_from(home_of((service.meta,))), targets, labels, datacenters)
         needs = _needs(gateways, resolved, (group.members[0].listener.tls for group in groups.values()))
-        egress = dict(_egress_routes(groups, routes, resolved, egress_of(service, config)))
-        needs = needs._replace(has_mesh_egress=any(_has_mesh_tls(groups[name]) for name in egress))
+        backends = dict(_chain_backends(groups, routes, resolved, egress_of(service, config), config))
         self._plan = _Plan(
-            config, compiled, instance, shifts, sockets, routes, tuple(problems), needs, datacenters, egress
+            config, compiled, instance, shifts, sockets, routes, tuple(problems), needs, datacenters, backends
         )
         return self._plan
 
@@ -252,24 +251,30 @@ def _has_mesh_tls(group: Group) -> bool:
     return tls is not None and tls.mesh_clients
 
 
-def _egress_routes(
-    groups: Mapping[str, Group], routes: Mapping[str, _Routes], targets: Mapping[str, Resolved], egress: Egress
-) -> Iterator[tuple[str, EgressRoutes]]:
-    """Yield the name and the external hosts of each filter chain that leads to any."""
-    for name, own in routes.items() if egress.known else ():
-        hosts = {one: backend_hosts(targets[one.target].chain, egress) for one in own.backends}
-        if not any(hosts.values()):
-            continue
+def _chain_backends(
+    groups: Mapping[str, Group],
+    routes: Mapping[str, _Routes],
+    targets: Mapping[str, Resolved],
+    egress: Egress,
+    config: EffectiveConfig,
+) -> Iterator[tuple[str, ChainBackends]]:
+    """Yield the name and the backends of each filter chain that has the mesh's mTLS or leads to an external host."""
+    for name, own in routes.items():
         group = groups[name]
+        mesh_tls = _has_mesh_tls(group)
+        if not (mesh_tls or egress.known):
+            continue
+        by_target = {one.name: backends_of(targets[one.target].chain, egress, config) for one in own.backends}
+        external = [bool(one.hosts) for one in by_target.values()]
+        if not (mesh_tls or any(external)):
+            continue
         is_http = group.members[0].listener.protocol in ("http", "https")
-        backends = {domain: one.backends for one in own.hosts.values() for domain in one.host.domains}
-        called = [domain for domain, some in backends.items() if some] if is_http else group.server_names
+        hosts = {domain: one for one in own.hosts.values() for domain in one.host.domains}
+        called = [domain for domain, one in hosts.items() if one.backends] if is_http else group.server_names
         is_named = all(egress.ports(host_label(one)) for one in called)
-        by_domain = {
-            domain: tuple(host for one in some for host in hosts[one])
-            for domain, some in (backends if is_http else {ANY_HOST: tuple(hosts)}).items()
-        }
-        yield name, EgressRoutes(by_domain, is_http, all(hosts.values()) and (is_named or _has_mesh_tls(group)))
+        by_domain = {domain: routed_backends(one.host.rules, by_target) for domain, one in hosts.items()}
+        by_domain = by_domain if is_http else {ANY_HOST: combined(list(by_target.values()))}
+        yield name, ChainBackends(by_domain, is_http, any(external) and all(external) and (is_named or mesh_tls))
 
 
 def _needs(
@@ -284,6 +289,7 @@ def _needs(
         tuple(dict.fromkeys(one for tls in found for one in tls.client_cas if one.kind != "mesh")),
         any(gateway.has_wildcard for gateway in gateways),
         tuple(dict.fromkeys(tls for one in chains if one.policies or one.backend_tls for tls in tls_settings(one))),
+        any(tls.mesh_clients for tls in found),
     )
 
 
@@ -299,7 +305,7 @@ def listener_issuers(
 class _Rendering:
     """One rendering of the listeners, which collects their problems and their JWT issuers."""
 
-    def __init__(self, facts: GatewayFacts, plan: _Plan, targets: GatewayTargets, access: EgressAccess) -> None:
+    def __init__(self, facts: GatewayFacts, plan: _Plan, targets: GatewayTargets, access: CallerAccess) -> None:
         self.problems: list[ListenerProblem] = []
         self.warnings = list(facts.proxy.workload.warnings)
         self.issuers: list[Provider] = []
@@ -312,10 +318,10 @@ class _Rendering:
     def is_for_egress(self, socket: Socket) -> bool:
         """Return whether a socket has only egress traffic, and no policy depends on how its paths are normalized."""
         found = (
-            self._plan.egress.get(chain_name(socket, one)) for one in socket.groups if not one.members[0].is_closed
+            self._plan.backends.get(chain_name(socket, one)) for one in socket.groups if not one.members[0].is_closed
         )
         rules = (rule for policy in self._facts.proxy.workload.authorization for rule in policy.rules)
-        return all(one is not None and one.is_dedicated for one in found) and not any(
+        return all(one is not None and one.is_for_egress for one in found) and not any(
             any(one.path for one in rule.conditions) or any(one.attribute == PATH for one in rule.value_lists())
             for rule in rules
         )
@@ -341,9 +347,9 @@ class _Rendering:
         claims = tuple(dict.fromkeys(claim for member in group.members for claim in member.listener.route_claims))
         issuers = listener_issuers(own, listener, claims, self.warnings) if is_http else ()
         self.issuers += issuers
-        mesh_tls, egress = _has_mesh_tls(group), self._plan.egress.get(name)
+        mesh_tls = _has_mesh_tls(group)
         # Only Consul's listeners have rules of their own, and none of those has the mesh's mTLS.
-        rules = self._access.rules(name, egress) if mesh_tls and egress is not None else listener.rules
+        rules = self._access.rules(name, self._plan.backends[name]) if mesh_tls else listener.rules
         return FilterChain(
             name,
             "http" if is_http else "tcp",

@@ -1,4 +1,4 @@
-"""A gateway in front of external hosts: the callers that it authorizes, its paths, and the findings about it."""
+"""A gateway that mesh services call: the callers that it authorizes, its paths, and the findings about it."""
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
 from mesh.proxyconfig.gateway_waiting import without_waiting
 from mesh.traffic.credentials import Credential
 from tests.agent.sidecars.sidecar_facts import facts
-from tests.support.gateways.istio_gateways import SELECTOR, Stored, gateway, read, routes, server, to
+from tests.support.gateways.istio_gateways import SELECTOR, Stored, gateway, prefix, read, routes, server, to
 from tests.support.resources.egress_manifests import service_entry
 from tests.support.state.state_backend import MemoryBackend
 
@@ -83,13 +83,75 @@ def test_no_spelling_of_a_denied_host_passes_under_a_wider_route():
     assert all(map(decide, ("a.cdn.test", "A.cdn.test:443", "other.test")))
 
 
-def test_a_route_under_another_name_needs_access_to_its_external_host_and_a_service_needs_none():
+def test_a_route_under_another_name_needs_access_to_its_external_host_only():
     decide = allows(
         [Intention("web", PAY, "deny")],
         routes("alias", ["alias.test"], to(PAY)),
         routes("api", ["api.test"], to("api")),
     )
     assert (decide("alias.test"), decide("alias.test", caller="blog"), decide("api.test")) == (False, True, True)
+
+
+API = routes("api", ["api.test"], to("api"))
+
+
+@pytest.mark.parametrize(
+    ("intentions", "default_allow", "is_allowed"),
+    [
+        ([], True, True),
+        ([("out", "api", "allow")], False, False),
+        ([("web", "out", "deny")], True, False),
+        ([("web", "api", "deny")], True, False),
+        ([("blog", "api", "deny")], True, True),
+        ([("web", "api", "allow")], False, True),
+        ([("web", "out", "allow")], False, True),
+        ([("web", "out", "allow"), ("*", "api", "deny")], False, False),
+    ],
+)
+def test_the_original_caller_is_authorized_for_the_gateway_and_the_service(intentions, default_allow, is_allowed):
+    given = {"intentions": [Intention(*one) for one in intentions], "default_allow": default_allow}
+    (http,) = listener(MUTUAL, API, **given).chains
+    head = RequestHead(b"GET", b"/", None, b"api.test", ())
+    assert Policy(http.intentions, default_allow=True, http=True).verdict("web", head).allowed == is_allowed
+    front = gateway(server(443, "TLS", tls={"mode": "ISTIO_MUTUAL"}))
+    (tcp,) = listener(front, routes("api", ["api.test"], tcp=[to("api")]), **given).chains
+    assert Policy(tcp.intentions, default_allow=True).connection("web").allowed == is_allowed
+
+
+def test_a_caller_needs_access_to_a_services_mirror_redirect_and_failover():
+    resolver = {"Kind": "service-resolver", "Name": "api"}
+    http = {"Kind": "service-defaults", "Name": "billing", "Protocol": "http"}
+    for manifests in (
+        [routes("api", ["api.test"], to("api", mirror={"host": "billing"}))],
+        [API, resolver | {"Redirect": {"Service": "billing"}}],
+        [API, resolver | {"Failover": {"*": {"Service": "billing"}}}],
+    ):
+        decide = allows([Intention("web", "billing", "deny")], http, *manifests)
+        assert (decide("api.test"), decide("api.test", caller="blog")) == (False, True)
+
+
+def test_a_service_in_audit_mode_is_not_denied():
+    defaults = {"Kind": "service-defaults", "Name": "api", "Meta": {"mesh-intentions": "audit"}}
+    assert allows([Intention("web", "api", "deny")], API, defaults, default_allow=False)("api.test")
+
+
+def test_a_wildcard_host_is_authorized_by_the_name_that_a_rewrite_sends():
+    alias = routes("alias", ["www.cdn.test"], to(ANY_CDN, rewrite={"authority": "Secret.cdn.test:80"}))
+    assert not allows([Intention("web", "secret.cdn.test", "deny")], alias)("www.cdn.test")
+    for name, is_allowed in (("www.cdn.test", False), ("secret.cdn.test", True)):
+        assert allows([Intention("web", name)], alias, default_allow=False)("www.cdn.test") == is_allowed
+
+
+def test_a_rewrite_does_not_reach_a_denied_name_on_the_servers_of_another_host():
+    alias = routes("alias", ["alias.test"], to(BANK, rewrite={"authority": PAY}))
+    assert not allows([Intention("web", PAY, "deny")], alias)("alias.test")
+
+
+def test_a_rewritten_path_does_not_evade_the_permissions_of_a_backend():
+    alias = routes("alias", ["alias.test"], to(PAY, prefix("/v1/"), rewrite={"uri": "/"}))
+    for name, is_allowed in ((PAY, False), ("out", True)):
+        decide = allows([Intention("web", name, None, ONLY_V1)], alias, default_allow=False)
+        assert decide("alias.test", "/v1/admin") == is_allowed
 
 
 def test_permissions_limit_the_requests_to_their_own_host():
@@ -173,5 +235,14 @@ async def test_a_gateway_that_denies_everyone_or_cannot_identify_callers_is_repo
     for one in intentions:
         await backend.apply(IntentionUpsert(Intention(*one)))
     proposed = [one.entry for one in read(front, *HOSTS).accepted]
+    state = await GatewayReader("dc1", lambda: 0.0).read(backend, ReadOptions(), proposed)
+    assert [one.code for one in await egress_findings(backend, state, "dc1", False)] == codes
+
+
+@pytest.mark.parametrize(("source", "codes"), [("edge", ["egress-denied"]), ("web", [])])
+async def test_a_service_that_allows_only_the_gateway_itself_is_reported(source, codes):
+    backend = MemoryBackend()
+    await backend.apply(IntentionUpsert(Intention(source, "api")))
+    proposed = [one.entry for one in read(MUTUAL, API).accepted]
     state = await GatewayReader("dc1", lambda: 0.0).read(backend, ReadOptions(), proposed)
     assert [one.code for one in await egress_findings(backend, state, "dc1", False)] == codes
