@@ -6,7 +6,7 @@ uses the catalog, whose namespaces change after the write. It needs the permissi
 version.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -16,11 +16,10 @@ from msgspec.structs import replace
 from mesh.acl.entries import ROUTING_KINDS, require_intentions_kept, services_named_in
 from mesh.acl.rights import Rights
 from mesh.errors import ConfigError, PermissionDenied
-from mesh.gateways.route_claims import Claim, RouteClaims
+from mesh.gateways.route_claims import ROUTE_PREFIXES, Claim, RouteClaims
 from mesh.model.acl import Resource
-from mesh.model.command import EntriesApply
+from mesh.model.command import Command, ConfigEntrySet, EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.scopes import GATEWAYS, scopes_of
 from mesh.model.workload_identity import ACL_PREFIX, acl_name
 from mesh.names import ServiceRef, fold, qualified_name
 from mesh.resources.document import Document, document_of, entry_of
@@ -33,10 +32,12 @@ from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS
 from mesh.state.config import ConfigTable
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import Table
+from mesh.traffic.fields import Table, lenient_body
+from mesh.traffic.gateways import HTTP_ROUTE, INGRESS, TCP_ROUTE
 
 _SELECTING_KINDS: Final = (*SECURITY_KINDS, "Telemetry")
 TEAM_KINDS: Final = (*ROUTE_KINDS, "VirtualService", "DestinationRule", "Canary", "ReferenceGrant", *_SELECTING_KINDS)
+_GATEWAY: Final = "\0"  # stands for all gateways among the names of services
 CLAIMS_MAX: Final = 256  # pairs of a host name and a listener in one write; each is compared with the stored routes
 
 
@@ -48,6 +49,12 @@ def require_operator(rights: Rights, reason: str) -> None:
     """Raise PermissionDenied, with the reason why it is needed, unless the caller has mesh:write."""
     if not rights.allows("mesh", "write"):
         raise PermissionDenied(f"{rights.denial('mesh', 'write')}\nReason: {reason}")
+
+
+def depends_on_other_entries(rights: Rights, command: Command) -> bool:
+    """Return whether a write to any other config entry or resource can change the decision about this one."""
+    is_routing = isinstance(command, ConfigEntrySet) and command.entry.kind in ROUTING_KINDS
+    return (is_routing or isinstance(command, EntriesApply)) and not rights.actual.allows("mesh", "write")
 
 
 def without_resources(stored: Entries, rights: Rights, command: EntriesApply) -> EntriesApply:
@@ -99,53 +106,76 @@ def require_redirects(stored: Entries, rights: Rights, written: Sequence[ConfigE
     relevant = [entry for entry in written if entry.kind in (RESOURCE, *ROUTING_KINDS)]
     if not relevant or rights.actual.allows("mesh", "write"):
         return
-    after = {**stored, **{entry.key: entry for entry in relevant}}
-    exposed: set[str] | None = None
+    before, after = _Routing(stored), _Routing({**stored, **{entry.key: entry for entry in relevant}})
+    exposed = after.reached((_GATEWAY,))
     for entry in relevant:
-        if entry.kind == RESOURCE:
-            former = stored.get(entry.key)
-            roots, known = _backends(entry), _reached(stored, _backends(former) if former else ())
-        else:
-            roots, known = (entry.key[1],), _reached(stored, (entry.key[1],))
-        added = _reached(after, roots) - known - set(roots)
-        foreign = sorted(name for name in added if not rights.actual.allows("service", "write", name))
-        if foreign and entry.kind != RESOURCE:
-            if exposed is None:
-                exposed = _reached(after, (name for one in after.values() for name in _backends(one)))
-            foreign = foreign if entry.key[1] in exposed else []
-        for name in foreign:
-            if not rights.allows("service", "write", name):
-                reason = "a gateway's route would lead to that service through a router, splitter or resolver"
-                raise PermissionDenied(f"{rights.denial('service', 'write', name)}\nReason: {reason}")
+        former = stored.get(entry.key)
+        for source, targets in _hops(entry).items():
+            if source not in exposed:
+                continue
+            had = (source,) if source != _GATEWAY else _hops(former).get(source, ()) if former else ()
+            added = after.reached(targets) - before.reached(had) - set(targets if entry.kind == RESOURCE else ())
+            for name in sorted(name for name in added if not rights.actual.allows("service", "write", name)):
+                if not rights.allows("service", "write", name):
+                    reason = "a gateway's route would lead to that service through a router, splitter or resolver"
+                    raise PermissionDenied(f"{rights.denial('service', 'write', name)}\nReason: {reason}")
 
 
-def _backends(entry: ConfigEntry) -> tuple[str, ...]:
-    """Return the names that the catalog may have for the services of a gateway's route. Other entries have none."""
-    if entry.kind != RESOURCE or GATEWAYS not in scopes_of(entry):
-        return ()
-    cache: dict[str, tuple[str, ...]] = entry.__dict__
-    if "backends" not in cache:
-        route, found = document_of(entry), list[str]()
-        with suppress(ConfigError):
-            is_bound = route.kind == "VirtualService" and bound_gateways(route.table, route.namespace)
-            if is_bound or (route.kind in ROUTE_KINDS and gateway_parents(route.table)):
-                for one in filter(None, _services(route)):
-                    found += one.name, qualified_name(one.name, one.namespace)
-        cache["backends"] = tuple(map(fold, found))
-    return cache["backends"]
+class _Routing:
+    """The services to which the routes of gateways and of each service lead."""
+
+    def __init__(self, entries: Entries) -> None:
+        self._next: dict[str, list[str]] = {}
+        for entry in entries.values():
+            for source, targets in _hops(entry).items():
+                self._next.setdefault(source, []).extend(targets)
+
+    def reached(self, services: Iterable[str]) -> set[str]:
+        """Return these services and all to which their routes lead."""
+        found = set(services)
+        pending = list(found)
+        while pending:
+            new = set(self._next.get(pending.pop(), ())) - found
+            found |= new
+            pending += new
+        return found
 
 
-def _reached(entries: Entries, services: Iterable[str]) -> set[str]:
-    """Return these services and all to which their config entries lead."""
-    found = set(services)
-    pending = list(found)
-    while pending:
-        name = pending.pop()
-        bodies = [entry.body for kind in ROUTING_KINDS if (entry := entries.get((kind, name)))]
-        new = set(map(fold, services_named_in(bodies))) - found
-        found |= new
-        pending += new
-    return found
+def _hops(entry: ConfigEntry) -> Mapping[str, tuple[str, ...]]:
+    """Return the services to which an entry routes, by the service whose calls it routes, or by `_GATEWAY`."""
+    cache: dict[str, Mapping[str, tuple[str, ...]]] = entry.__dict__
+    if "hops" not in cache:
+        sources: Iterable[str] = ()
+        targets: Iterable[str] = ()
+        if entry.kind in ROUTING_KINDS:
+            sources, targets = (entry.name,), services_named_in(entry.body)
+        elif entry.kind in (INGRESS, HTTP_ROUTE, TCP_ROUTE):  # a wildcard exposes the other team's service anyway
+            body = lenient_body(entry)
+            parts = (body, *body.tables("Listeners"), *body.tables("Rules"))
+            sources, targets = (_GATEWAY,), (one.text("Name") for part in parts for one in part.tables("Services"))
+        elif entry.kind == RESOURCE and entry.name.startswith(ROUTE_PREFIXES):
+            with suppress(ConfigError):
+                route = document_of(entry)
+                sources, targets = list(_sources(route)), list(_catalog_names(filter(None, _services(route))))
+        cache["hops"] = dict.fromkeys(map(fold, sources), tuple(map(fold, targets)))
+    return cache["hops"]
+
+
+def _sources(route: Document) -> Iterator[str]:
+    """Yield the services whose calls a route takes. Consul's gateways follow such routes too."""
+    spec = route.table
+    if route.kind in ROUTE_KINDS:
+        yield from (_GATEWAY,) if gateway_parents(spec) else ()
+        services = [ServiceRef(one.text("name"), one.text("namespace")) for one in service_parents(spec)]
+    else:
+        yield from (_GATEWAY,) if bound_gateways(spec, route.namespace) else ()
+        hosts = spec.texts("hosts") if applies_to_sidecars(spec) else ()
+        services = [ServiceRef(*service_of(host, "host")) for host in hosts if not is_external_host(host)]
+    yield from _catalog_names(replace(one, namespace=one.namespace or route.namespace) for one in services)
+
+
+def _catalog_names(services: Iterable[ServiceRef]) -> Iterator[str]:
+    return (name for one in services for name in (one.name, qualified_name(one.name, one.namespace)))
 
 
 def may_manage(rights: Rights, document: Document) -> bool:

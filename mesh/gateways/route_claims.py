@@ -22,7 +22,7 @@ from mesh.resources.istio.gateway import ANY_NAMESPACE, servers_of
 from mesh.traffic.effective import Entries
 from mesh.traffic.fields import Table
 
-_ROUTE_PREFIXES: Final = tuple(f"{kind}/" for kind in (*ROUTE_KINDS, "VirtualService"))
+ROUTE_PREFIXES: Final = tuple(f"{kind}/" for kind in (*ROUTE_KINDS, "VirtualService"))
 _ALL_PATHS: Final = "/"
 
 
@@ -88,7 +88,7 @@ class RouteClaims:
         has_wildcard = any(claim.host.startswith(ANY_HOST) for claim in wanted)
         patterns = {pattern for claim in wanted for pattern in patterns_for(claim.host)}
         for entry in self._stored.values() if wanted else ():
-            if entry.kind != RESOURCE or not entry.name.startswith(_ROUTE_PREFIXES) or GATEWAYS not in scopes_of(entry):
+            if entry.kind != RESOURCE or not entry.name.startswith(ROUTE_PREFIXES) or GATEWAYS not in scopes_of(entry):
                 continue
             if has_wildcard or not patterns.isdisjoint(_listed_hosts(entry)):
                 route = document_of(entry)

@@ -59,6 +59,7 @@ from mesh.acl.agents import ANY_NODE, ELSEWHERE
 from mesh.acl.commands import writer_of
 from mesh.acl.rights import ALL_RIGHTS, Rights, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
+from mesh.gateways.resource_access import depends_on_other_entries
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
 from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions, ReadPeer
 
@@ -180,8 +181,15 @@ class ServerBackend(AskingBackend):
 
     async def write(self, call: ApplyCall) -> CommandResult:
         """Authorize a caller's write and commit it. This server must be the leader."""
+        rights = await self._guard.rights(call.asker, call.command)
+        if not depends_on_other_entries(rights, call.command):
+            return await self._write(rights, call)
+        self._guard.refusal(rights, call.command)  # a denied write must not take a turn
+        async with self._writes.exclusive_entries():
+            return await self._write(await self._guard.rights(call.asker, call.command), call)
+
+    async def _write(self, rights: Rights, call: ApplyCall) -> CommandResult:
         for _ in range(WRITE_ATTEMPTS_MAX):
-            rights = await self._guard.rights(call.asker, call.command)
             admitted = self._guard.admit(rights, call.command)
             if isinstance(admitted, CommandResult):  # a read of the state, which on a new leader may be behind its log
                 await self._reads.verify(ReadOptions())
@@ -192,6 +200,7 @@ class ServerBackend(AskingBackend):
             is_pinned = admitted is not call.command and isinstance(admitted, ConfigEntrySet | ConfigEntryDelete)
             if not (is_pinned and isinstance(result, Applied) and not result.ok):
                 return self._guard.seen_of_result(rights, result)
+            rights = await self._guard.rights(call.asker, call.command)
         raise LimitExceeded(f"other writes changed the config entry during {WRITE_ATTEMPTS_MAX} attempts; try again")
 
     async def _gather_edges(self, edges: EdgeBoard, call: EdgesGatherCall) -> EdgesGathered:

@@ -1,7 +1,8 @@
 """Writes to the Raft log on the leader."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import cast
 
 import trio
@@ -11,7 +12,7 @@ from agent.raft.leadership import Leadership
 from agent.state.backends.formats import ClusterFormats
 from agent.state.coordinates import CoordinateBatch
 from agent.telemetry import Metrics
-from mesh.errors import MeshError, NotLeader
+from mesh.errors import LimitExceeded, MeshError, NotLeader
 from mesh.model.command import (
     COMMAND_CODEC,
     Applied,
@@ -22,6 +23,7 @@ from mesh.model.command import (
     CoordinatesUpdate,
     Deregister,
     EntriesApply,
+    EntriesReplicate,
     IntentionDelete,
     IntentionUpsert,
     KvDelete,
@@ -38,6 +40,9 @@ from mesh.model.transaction import require_bounded_reads
 from mesh.state.store import Store
 
 _LOG = logging.getLogger("mesh.server")
+
+EXCLUSIVE_WRITES_MAX = 128  # that wait for their turn; Raft limits the duration of each
+_ENTRY_WRITES = (ConfigEntrySet, ConfigEntryDelete, EntriesApply, EntriesReplicate)
 
 # Timer metric for each type of client write, under Consul's names.
 _METRIC_OF: dict[type[object], str] = {
@@ -67,6 +72,19 @@ class LocalWrites:
         self._leadership = leadership
         self._formats = formats
         self._metrics = metrics
+        self._entry_lock = trio.Lock()
+
+    @asynccontextmanager
+    async def exclusive_entries(self) -> AsyncIterator[None]:
+        """Apply all earlier writes, and hold back the config entry writes of other tasks until the block ends.
+
+        A decision from the stored entries then still holds when the block's own write is applied.
+        """
+        if self._entry_lock.statistics().tasks_waiting >= EXCLUSIVE_WRITES_MAX:
+            raise LimitExceeded(f"{EXCLUSIVE_WRITES_MAX} writes of config entries are already waiting; try again later")
+        async with self._entry_lock:
+            await self._raft.barrier()
+            yield
 
     def check(self, command: Command) -> None:
         """On a follower, raise TooNew if any server runs a version that is too old to apply the command.
@@ -126,6 +144,10 @@ class LocalWrites:
             )
 
     async def _propose(self, command: Command, metric: str = "") -> CommandResult:
+        lock = self._entry_lock
+        if isinstance(command, _ENTRY_WRITES) and lock.statistics().owner not in (None, trio.lowlevel.current_task()):
+            await lock.acquire()
+            lock.release()  # the command enters the log before the next owner runs, and so before its barrier
         # No deadline is needed: a proposal ends within raft.waiters.WAIT_S_MAX.
         started = trio.current_time()
         self._formats.require_in_force(command)

@@ -1,9 +1,11 @@
 """Tokens for a service or a namespace apply their own resources, and nothing that reaches another team."""
 
 import json
+from contextlib import suppress
 
 import httpx
 import pytest
+import trio
 
 from agent.api.middleware.permissions import guarded
 from agent.api.service_mesh.config_entries import ConfigApi
@@ -15,7 +17,8 @@ from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import without_resources
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants
 from mesh.model.command import AclModeSet, AclSet, EntriesApply
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.query import ListConfigEntries, ReadOptions
 from tests.support.agents.clusters import world
 from tests.support.gateways.gateway_api import gateway, listener, namespace, read, resource, route, to
 from tests.support.host.deadlines import DEADLINE_S
@@ -44,36 +47,43 @@ SHARED = gateway(listener(allowedRoutes=ALL))
 REDIRECT = {"Kind": "service-resolver", "Name": "shop", "Redirect": {"Service": "billing"}}
 
 
+def token_of(who):
+    return f"token-{list(RULES).index(who)}"
+
+
 @pytest.fixture
-async def send(nursery):
-    """Return a function that sends manifests to a real server with one of the tokens in RULES."""
+async def server():
+    """Return a real server that has the tokens in RULES."""
     async with world(expect=1) as cluster:
-        server, runtime = await cluster.start_server("s1"), Runtime()
-        for number, words in enumerate(RULES.values()):
-            name = f"token-{number}"
+        server = await cluster.start_server("s1")
+        for name, words in ((token_of(who), words) for who, words in RULES.items()):
             await server.write(
                 AclSet(AclPolicy(name, name, rules=rules(*words.split()))),
                 AclSet(AclToken(accessor=name, secret=name, grants=Grants(policies=(name,)))),
             )
         await server.write(AclModeSet(AclMode("deny", "deny")))
-        resources = ResourcesApi(server.backend, "dc1", runtime, None, default_allow=False)
-        routes = guarded(
-            (*resources.routes(), *ConfigApi(server.backend, "dc1", runtime).routes()), server.cluster.judge, "s1"
-        )
-        api = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), runtime)
-        await api.listen()
-        nursery.start_soon(api.run)
-        async with httpx.AsyncClient(
-            base_url=f"http://127.0.0.1:{api.addresses[0][1]}", trust_env=False, timeout=DEADLINE_S
-        ) as http:
+        yield server
 
-            async def send(who, *manifests, method="PUT", path="/v1/resources"):
-                headers = {"X-Consul-Token": f"token-{list(RULES).index(who)}"}
-                return await http.request(
-                    method, path, headers=headers, content="\n---\n".join(map(json.dumps, manifests))
-                )
 
-            yield send
+@pytest.fixture
+async def send(server, nursery):
+    """Return a function that sends manifests to the server with one of its tokens."""
+    runtime = Runtime()
+    resources = ResourcesApi(server.backend, "dc1", runtime, None, default_allow=False)
+    routes = guarded(
+        (*resources.routes(), *ConfigApi(server.backend, "dc1", runtime).routes()), server.cluster.judge, "s1"
+    )
+    api = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), runtime)
+    await api.listen()
+    nursery.start_soon(api.run)
+    url = f"http://127.0.0.1:{api.addresses[0][1]}"
+    async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=DEADLINE_S) as http:
+
+        async def send(who, *manifests, method="PUT", path="/v1/resources"):
+            content = "\n---\n".join(map(json.dumps, manifests))
+            return await http.request(method, path, headers={"X-Consul-Token": token_of(who)}, content=content)
+
+        yield send
 
 
 async def applied(send, who, *manifests, **request):
@@ -238,6 +248,76 @@ async def test_a_redirect_does_not_lead_a_gateway_to_another_team(send):
     await applied(send, "shop", REDIRECT | {"Name": "shop-v2"})
     for entry in (REDIRECT, REDIRECT | {"Redirect": {"Service": "shop-v2"}}):
         await denial(send, "shop", entry, path="/v1/config")
+
+
+SHOP = {"Services": [{"Name": "shop"}]}
+PARENT = {"Name": "shop", "Parents": [{"Kind": "api-gateway", "Name": "edge"}]}
+
+
+@pytest.mark.parametrize(
+    "exposing",
+    [
+        {"Kind": "ingress-gateway", "Name": "edge", "Listeners": [{"Port": 8080, "Protocol": "http", **SHOP}]},
+        {"Kind": "http-route", **PARENT, "Rules": [SHOP]},
+        {"Kind": "tcp-route", **PARENT, **SHOP},
+    ],
+)
+async def test_a_redirect_does_not_lead_a_gateway_of_consuls_entries_to_another_team(send, exposing):
+    http = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+    await applied(send, "operator", http, exposing)
+    assert "through a router, splitter or resolver" in await denial(send, "shop", REDIRECT, path="/v1/config")
+    behind = REDIRECT | {"Name": "shop-v2"}
+    await applied(send, "shop", behind, path="/v1/config")
+    for route_to_it in (virtual_service("shop", "shop-v2"), of_service("shop", to("shop-v2"))):
+        await denial(send, "shop", route_to_it)
+    await applied(send, "shop", behind, method="DELETE")
+    await applied(send, "shop", virtual_service("shop", "shop-v2"))
+    await denial(send, "shop", behind, path="/v1/config")
+
+
+SAME_NAME = {"metadata": {"name": "same"}}
+
+
+@pytest.mark.parametrize(
+    "writes",
+    [
+        [(name, of_service(name) | SAME_NAME) for name in ("shop", "billing")],
+        [(name, route(name, hostnames=["www.example"])) for name in ("shop", "billing")],
+        [("shop", route("shop")), ("shop", REDIRECT)],
+    ],
+)
+async def test_only_one_of_two_concurrent_writes_that_exclude_each_other_is_applied(server, writes):
+    await server.write(applying(SHARED))
+    accepted = []
+
+    async def write(who, one):
+        with suppress(PermissionDenied):
+            accepted.append(await server.backend.on_behalf(token_of(who)).apply(applying(one)))
+
+    async with trio.open_nursery() as nursery:
+        for who, one in writes:
+            nursery.start_soon(write, who, one)
+    assert [one.ok for one in accepted] == [True]
+
+
+async def test_a_team_never_replaces_a_resource_that_an_operator_creates_concurrently(server):
+    async def write(who, name, delay):
+        for _ in range(delay):
+            await trio.lowlevel.checkpoint()
+        with suppress(PermissionDenied):
+            await server.backend.on_behalf(token_of(who)).apply(applying(of_service(name) | named))
+
+    for delay in range(-4, 8):
+        named = {"metadata": {"name": f"route{delay}"}}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, "operator", "billing", delay)
+            nursery.start_soon(write, "shop", "shop", -delay)
+    stored = (await server.backend.read(ListConfigEntries(RESOURCE), ReadOptions())).value
+    assert [one.body["spec"]["parentRefs"][0]["name"] for one in stored] == ["billing"] * 12
+
+
+def applying(one):
+    return EntriesApply((read(one).accepted[0].entry,))
 
 
 async def test_a_large_body_is_denied_before_it_is_parsed(send):
