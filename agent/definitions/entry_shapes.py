@@ -53,6 +53,11 @@ _EDITS: Object = {"RequestHeaders": _HEADER_EDITS, "ResponseHeaders": _HEADER_ED
 _MODE: Object = {"Mode": "text"}
 _PATHS = _fields("text", "PathExact PathPrefix PathRegex")
 _TLS_LIMITS: Object = {**_fields("text", "TLSMinVersion TLSMaxVersion"), "CipherSuites": "texts"}
+_LINKED_SERVICE: Object = {
+    **_fields("text", "Name CAFile CertFile KeyFile SNI"),
+    "DisableAutoHostRewrite": "flag",
+    "AllowedAddresses": "texts",
+}
 _SDS: Object = {"SDS": _fields("text", "ClusterName CertResource")}
 _JWT: Object = {"Providers": [{"Name": "text", "VerifyClaims": [{"Path": "texts", "Value": "text"}]}]}
 _HEADER_MATCH: Object = {
@@ -251,7 +256,7 @@ KIND_FIELDS: Mapping[str, Object] = {
         },
     },
     "terminating-gateway": {
-        "Services": Always([{**_fields("text", "Name CAFile CertFile KeyFile SNI"), "DisableAutoHostRewrite": "flag"}])
+        "Services": Always([_LINKED_SERVICE])
     },
     "mesh": {
         "TransparentProxy": Always({"MeshDestinationsOnly": Always("flag")}),

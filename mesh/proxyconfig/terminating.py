@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
+from mesh.gateways.allowed_addresses import AllowedAddress, allowed_address, is_allowed
 from mesh.jwt.rules import KeySource
 from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.check import ServiceHealth
@@ -63,6 +64,7 @@ class Link(NamedTuple):
     client: CredentialRef | None
     server_name: str
     rewrites_host: bool
+    allowed: tuple[AllowedAddress, ...] | None = None  # None: every address
 
 
 def has_wildcard(gateway: str, config: EffectiveConfig) -> bool:
@@ -86,12 +88,14 @@ def links_of(gateway: str, config: EffectiveConfig, catalog: Iterable[ServiceSum
 def _link(service: str, values: Mapping[str, object]) -> Link:
     given = LenientTable(values)
     ca, certificate, key = map(given.text, ("CAFile", "CertFile", "KeyFile"))
+    allowed = filter(None, map(allowed_address, given.texts("AllowedAddresses")))
     return Link(
         service,
         CredentialRef("files", ca_file=ca) if ca or certificate or key else None,
         CredentialRef("files", certificate_file=certificate, key_file=key) if certificate or key else None,
         given.text("SNI"),
         not given.flag("DisableAutoHostRewrite"),
+        tuple(allowed) if values.get("AllowedAddresses") else None,
     )
 
 
@@ -179,6 +183,7 @@ class _Chains:
         destination = destination_of(self._config.entry("service-defaults"))
         if destination is not None:
             endpoints = [EndpointConfig(address, address, destination.port) for address in destination.addresses]
+            endpoints = list(filter(self._may_call, endpoints))
             for one in endpoints:
                 server_name = destination_server_name(one.address, service, *self._zone)
                 yield self._chain(f"{service} at {one.address}", server_name, rows, [one])
@@ -199,7 +204,17 @@ class _Chains:
                 endpoints.append(endpoint_of(row, address, 0, only_passing=subset.only_passing))
             else:
                 self._warnings.append(f"instance {row.service.service_id} has no valid address and port")
-        return endpoints
+        return list(filter(self._may_call, endpoints))
+
+    def _may_call(self, endpoint: EndpointConfig) -> bool:
+        allowed = self._facts.link.allowed
+        if allowed is None or is_allowed(allowed, endpoint.address, endpoint.port):
+            return True
+        self._warnings.append(
+            f"{endpoint.address} port {endpoint.port} is not called, because it is not among the AllowedAddresses in "
+            "the gateway's config entry"
+        )
+        return False
 
     def _inbound(self, name: str, rows: Sequence[ServiceHealth]) -> InboundListener | None:
         """Return the listener that a sidecar of these instances would have, or None if their policies differ."""

@@ -51,7 +51,7 @@ RULES = {
         "service-defaults": "Expose.Paths.*Port TransparentProxy.OutboundListenerPort",
     },
     "is called by a check (Tenants.check_objection)": {"check": "http grpc"},
-    "is called without mTLS (Tenants.dial_objections)": {
+    "is called without mTLS (Tenants.dial_objections, and AllowedAddresses for other hosts)": {
         "service": "address port ports.port",
         "service-defaults": "Destination.Addresses Destination.Port",
     },

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.recording import Lookups
+from mesh.gateways.allowed_addresses import allowed_address
 from mesh.gateways.consul.api_gateway import ApiGateway
 from mesh.gateways.consul.backends import Backend
 from mesh.gateways.consul.ingress import IngressGateway
@@ -11,7 +12,8 @@ from mesh.gateways.consul.routes import Route
 from mesh.gateways.consul.settings import target_policies
 from mesh.model.config_entry import ConfigEntry
 from mesh.traffic.effective import forward_all
-from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, INGRESS, TCP_ROUTE
+from mesh.traffic.fields import lenient_body
+from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING
 
 
 def gateway_entry_problems(entry: ConfigEntry) -> Iterator[str]:
@@ -28,6 +30,10 @@ def gateway_entry_problems(entry: ConfigEntry) -> Iterator[str]:
     elif entry.kind == INGRESS:
         _gateway, status = IngressGateway(entry, EffectiveConfig(), _plain_service, ()).compile()
         yield from (one.message for one in status.conditions if one.reason in ("InvalidListener", "InvalidService"))
+    elif entry.kind == TERMINATING:
+        listed = (text for one in lenient_body(entry).tables("Services") for text in one.texts("AllowedAddresses"))
+        for text in (text for text in listed if allowed_address(text) is None):
+            yield f"AllowedAddresses: {text!r} is not a network, an IP address or a host name, with an optional :PORT"
 
 
 def _plain_service(name: str) -> Backend:

@@ -177,6 +177,7 @@ def credential(reference):
 # Two values for a field, by a pattern for the end of its path, or else by its type.
 VALUES = {
     r"Listeners\.Protocol": ("http", "tcp"),
+    "AllowedAddresses": (["10.0.0.0/8"], ["b.example"]),
     "Addresses": (["a.example"], ["b.example"]),
     "Protocol": ("http", "http2"),
     r"MeshGateway\.Mode": ("local", "remote"),

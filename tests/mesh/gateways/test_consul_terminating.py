@@ -1,10 +1,13 @@
 """Rendering of a terminating gateway and of its callers, and the names in a gateway's mesh certificate."""
 
+import pytest
 from msgspec.structs import replace
 
 from mesh.gateways.consul.leaf_names import leaf_dns_names
+from mesh.gateways.consul.validation import gateway_entry_problems
 from mesh.model.catalog import Proxy, Service, Upstream, VirtualIp
 from mesh.model.check import Check, ServiceHealth
+from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import OriginatedTls
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.terminating import LinkFacts, RenderedLink, links_of, render_link
@@ -126,3 +129,22 @@ def test_only_the_gateway_whose_entry_enables_tls_gets_its_host_names() -> None:
     assert names("front") == ("*.ingress.consul", "*.ingress.dc1.consul", "shop.test")
     assert names("edge") == ("*.api-gateway.consul", "*.api-gateway.dc1.consul", "api.test")
     assert names("plain") == names("web") == ()
+
+
+def test_only_the_allowed_addresses_of_instances_and_destinations_are_called():
+    allowed = ["192.0.2.0/24:5432", "[2001:db8::/32]:5432", "198.51.100.7", "*.db.example", "other.example:80"]
+    called = ["192.0.2.9", "2001:db8::1", "198.51.100.7", "eu.db.example"]
+    addresses = [*called, "192.0.3.9", "db.example", "other.example", "192.0.2.9.nip.example"]
+    rows = [ServiceHealth(NODE, Service(one, "db", address=one, port=5432), ()) for one in addresses]
+    destination = {"Kind": "service-defaults", "Name": "db", "Destination": {"Addresses": addresses, "Port": 5432}}
+    for link in (rendered(rows, AllowedAddresses=allowed), rendered([], destination, AllowedAddresses=allowed)):
+        targets = (target for chain in link.chains for target in chain.targets)
+        assert {one.address for target in targets for one in target.endpoints} == set(called)
+        assert sum("not among the AllowedAddresses" in one for one in link.warnings) == 4
+
+
+@pytest.mark.parametrize("text", ["", "*", "10.0.0.1/8", "10.0.0.256", "db.example:0", "http://db.example"])
+def test_an_invalid_allowed_address_is_rejected_and_allows_nothing_if_it_is_stored(text):
+    entry = ConfigEntry("terminating-gateway", "out", {"Services": [{"Name": "db", "AllowedAddresses": [text]}]})
+    assert repr(text) in next(gateway_entry_problems(entry))
+    assert [link.allowed for link in links_of("out", effective({entry.key: entry}), ())] == [()]
