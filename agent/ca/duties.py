@@ -41,6 +41,8 @@ _LOG = logging.getLogger("mesh.ca")
 CSR_WAIT_S_MAX = 0.5  # maximum time that a CSR waits in the rate limiter
 TEND_INTERVAL_S = 3600.0  # as in Consul
 OWN_ROOT_WARNING_S = 30 * 86400.0
+# A proxy counts as synced for 5 s while it loads a configuration, and remote clusters report nothing.
+ROOT_LOADING_S = 6.0
 
 _CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1(), 521: ec.SECP521R1()}
 _DEFAULTS = CaConfig()
@@ -157,11 +159,11 @@ class CertificateAuthority:
             else:
                 await self._rotate(active, settings, config)
 
-    async def renew(self, *, leaves_issuer: bool = False) -> None:
+    async def renew(self, *, self_signed: bool = False) -> None:
         """Rotate to a new, cross-signed root certificate, keeping the current CA configuration.
 
         Raises NoLeader while the CA has no root yet, and Refused if the operator has provided the root or its key.
-        An external CA's intermediate certificate is replaced only with `leaves_issuer`.
+        An external CA's intermediate certificate is replaced only with `self_signed`.
         """
         async with self._changing:
             active, settings = self._state.signing_root(), self._settings()
@@ -169,7 +171,7 @@ class CertificateAuthority:
                 raise _not_ready()
             if settings.root_cert_pem or settings.private_key_pem:
                 raise Refused("the service CA uses your own root: replace it with `mesh connect ca set-config`")
-            if active.issuer_chain_pem and not leaves_issuer:
+            if active.issuer_chain_pem and not self_signed:
                 raise Refused(f"the service CA runs under your CA: {_NEW_INTERMEDIATE}")
             await self._rotate(active, settings, None)
 
@@ -210,18 +212,23 @@ class CertificateAuthority:
             table, active, now_s = self._state.roots, self._state.signing_root(), self._runtime.unix_time_s()
             if active is None:
                 raise _not_ready()
-            if has_chain(active, chain_pem):
-                return {}
             requested = next((root for root in table.rows if root.is_pending), None)
             if requested is None:
+                if has_chain(active, chain_pem):
+                    return {}
                 raise Refused("no signing request is pending; create one with `mesh connect ca csr`")
             leaf_s = self._settings().leaf_s
             root = root_under(chain_pem, requested, serial_number=self._root_serial(), leaf_s=leaf_s, now_s=now_s)
             if root is not requested:
                 await self._write(with_pending_root(table.rows, root, now_s=now_s), None, table.changed_at)
             changed_at = table.changed_at
-            if proxies is not None and (waiting := behind_root(await proxies(), root.root_id, signing=False)):
-                return waiting
+            if proxies is not None:
+                nodes = await proxies()
+                waiting = behind_root(nodes, root.root_id, signing=False)
+                if now_s < root.not_before_s + authority.BACKDATE_S + ROOT_LOADING_S:
+                    waiting = {one.node: "its proxies may still be loading the new root" for one in nodes} | waiting
+                if waiting:
+                    return waiting
             settings = {name: value for name, value in table.config.settings.items() if name not in _OWN_ROOT}
             config = replace(table.config, settings=settings)
             root = replace(root, active=True, is_pending=False, leaf_s_max=leaf_s)

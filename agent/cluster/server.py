@@ -299,7 +299,7 @@ class ServerCluster(Cluster):
             keys=self.gossip_keys,
             wan_keys=self._wan_keys,
             others=self._remote.all,
-            renew_services=lambda action: self._duties.authority.renew(leaves_issuer=action.leaves_issuer),
+            renew_services=lambda action: self._duties.authority.renew(self_signed=action.self_signed),
             port=self.port,
             server_addresses=lambda: [join_address(one.address) for one in self.servers.all() if one.alive],
         )

@@ -440,10 +440,10 @@ class RenewServicesRoot(msgspec.Struct, frozen=True, tag="renew_services"):
     """An action that rotates the root of the CA that signs service certificates.
 
     This is needed because the old root's key may have been sent in plaintext before the servers used TLS. With
-    `leaves_issuer`, the new root may replace an external CA's intermediate certificate.
+    `self_signed`, the new root may replace an external CA's intermediate certificate.
     """
 
-    leaves_issuer: bool = False
+    self_signed: bool = False
 
 
 class CreateJoinToken(msgspec.Struct, frozen=True, tag="create_token"):

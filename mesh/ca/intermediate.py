@@ -70,24 +70,21 @@ def root_under(chain_pem: str, requested: CaRoot, *, serial_number: int, leaf_s:
     The chain has the certificate for the key of `requested` first, and the external root last. Raise Refused if it is
     unsuitable.
     """
-    if len(chain_pem) > CHAIN_PEM_MAX:
-        raise Refused(f"the certificate chain is larger than {CHAIN_PEM_MAX} bytes")
-    key, cluster_id = load_signing_key(requested), requested.external_trust_domain
-    with parsing("the certificate chain is not readable PEM", Refused), any_serial_number():
-        chain = x509.load_pem_x509_certificates(chain_pem.encode())
+    key, cluster_id, chain = load_signing_key(requested), requested.external_trust_domain, _read_chain(chain_pem)
+    with parsing("a certificate of the chain is malformed", Refused), any_serial_number():
         presented = tuple(map(_presented, chain[:-1]))
         _check_order(chain, key)
         for below, certificate in enumerate(chain):
             if problem := _issuer_problem(certificate, below, trust_domain(cluster_id), now_s + leaf_s, now_s):
                 raise Refused(f"{_named(certificate)} {problem}")
-        if presented == requested.issuer_chain_pem:
+        if has_chain(requested, chain_pem):
             return requested
         root = create_root(
             key,
             cluster_id=cluster_id,
             serial_number=serial_number,
             not_before_s=now_s - BACKDATE_S,
-            not_after_s=min(one.not_valid_after_utc.timestamp() for one in chain),
+            not_after_s=_expiry_s(chain),
             subject=chain[0].subject,
             key_id=subject_key_id(chain[0]),
         )
@@ -95,9 +92,26 @@ def root_under(chain_pem: str, requested: CaRoot, *, serial_number: int, leaf_s:
 
 
 def has_chain(root: CaRoot, chain_pem: str) -> bool:
-    """Return whether the chain, in any line format, contains the root's intermediate certificate."""
-    own = root.issuer_chain_pem
-    return bool(own) and "".join(own[0].split()) in "".join(chain_pem.split())
+    """Return whether the root was created from this chain. Raise Refused if the chain is unreadable."""
+    chain = _read_chain(chain_pem)
+    presented = tuple(one.public_bytes(Encoding.PEM).decode() for one in chain[:-1])
+    return bool(presented) and (presented, _expiry_s(chain)) == (root.issuer_chain_pem, root.not_after_s)
+
+
+def _read_chain(pem: str) -> list[x509.Certificate]:
+    """Parse a chain. A certificate may be repeated, because the files that CAs deliver often overlap."""
+    if len(pem) > CHAIN_PEM_MAX:
+        raise Refused(f"the certificate chain is larger than {CHAIN_PEM_MAX} bytes")
+    try:
+        with parsing("", InvalidIdentity), any_serial_number():
+            return list(dict.fromkeys(x509.load_pem_x509_certificates(pem.encode())))
+    except InvalidIdentity:
+        advice = "convert DER with `openssl x509`, and PKCS #7 with `openssl pkcs7 -print_certs`"
+        raise Refused(f"the certificate chain is not readable PEM; {advice}") from None
+
+
+def _expiry_s(chain: Sequence[x509.Certificate]) -> float:
+    return min(one.not_valid_after_utc.timestamp() for one in chain)
 
 
 def _named(certificate: x509.Certificate) -> str:

@@ -88,8 +88,8 @@ def _put_when_ready(api: Api, path: str, body: Json, wait_s: int, command: str) 
         if time.monotonic() >= deadline:
             lines = [printable(f"  {node}: {reason}") for node, reason in list(waiting.items())[:_NODES_SHOWN]]
             advice = f"Repair or remove them and run `mesh connect ca {command}` again, or add -force."
-            api.fail("\n".join((f"{len(waiting)} nodes are not ready:", *lines, advice)))
+            api.fail("\n".join((f"these nodes are not ready ({len(waiting)} in all):", *lines, advice)))
         if len(waiting) != count:
             count = len(waiting)
-            click.echo(f"Waiting for the proxies of {count} nodes...", err=True)
+            click.echo(f"Waiting for the proxies of {count} node{'s' * (count > 1)}...", err=True)
         time.sleep(_POLL_S)

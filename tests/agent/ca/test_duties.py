@@ -4,7 +4,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.ca.duties import CertificateAuthority
+from agent.ca.duties import ROOT_LOADING_S, CertificateAuthority
 from agent.system.runtime import Runtime
 from mesh.ca import authority
 from mesh.ca.leaf import check_issued, create_csr, pem_to_der
@@ -328,7 +328,7 @@ async def under_company(**signing):
     return server
 
 
-async def test_an_imported_certificate_signs_only_when_all_proxies_trust_its_key():
+async def test_an_imported_certificate_signs_only_when_all_proxies_trust_its_key(autojump_clock):
     server, company = Server(), CompanyCa(WallClock().unix_time_s())
     await server.authority.ensure_root()
     first = server.roots()
@@ -346,11 +346,30 @@ async def test_an_imported_certificate_signs_only_when_all_proxies_trust_its_key
     assert [root.private_key_pem for root in server.roots().roots] == ["", ""]
 
     next_leader, current = server.new_authority(), proxies_with(lambda: server.roots().roots, tuple)
+    assert "still be loading" in (await next_leader.import_intermediate(chain, current))["n1"]
+    await trio.sleep(ROOT_LOADING_S)
+    assert (
+        "not received" in (await next_leader.import_intermediate(chain, proxies_with(lambda: first.roots, tuple)))["n1"]
+    )
     for _ in range(2):
         assert not await next_leader.import_intermediate(chain, current)
     leaf = await next_leader.sign(web_csr(server))
     verify_chain(pem_to_der(leaf.certificate_pem), pem_to_der(company.chain_pem), now_s=WallClock().unix_time_s())
     assert [root.active for root in server.roots().roots] == [False, True]
+
+
+async def test_a_renewal_that_would_change_nothing_is_rejected():
+    server, company = Server(), CompanyCa(WallClock().unix_time_s())
+    await server.authority.ensure_root()
+    issuing = company.below("Issuing", days=20)
+    chain = issuing.sign(await server.authority.request_intermediate("", replaces=False))
+    await server.authority.import_intermediate(chain, None)
+    with_renewed_issuer = chain.replace(issuing.chain_pem, company.below("Issuing", key=issuing.key).chain_pem)
+    with pytest.raises(Refused, match="no signing request"):
+        await server.authority.import_intermediate(with_renewed_issuer, None)
+    await server.authority.request_intermediate("", replaces=False)
+    with pytest.raises(Refused, match="latest request"):
+        await server.authority.import_intermediate(chain, None)
 
 
 async def test_the_ca_leaves_the_company_only_on_request():
@@ -360,7 +379,7 @@ async def test_the_ca_leaves_the_company_only_on_request():
     with pytest.raises(Refused, match="ca csr"):
         await server.authority.renew()
     assert server.roots().active_root_id == active
-    await server.authority.renew(leaves_issuer=True)
+    await server.authority.renew(self_signed=True)
     chain = pem_to_der((await server.authority.sign(web_csr(server))).certificate_pem)
     assert len(chain) == 2
     verify_chain(chain, pem_to_der(server.roots().roots[1].root_cert_pem), now_s=WallClock().unix_time_s())

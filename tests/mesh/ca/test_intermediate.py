@@ -69,10 +69,17 @@ def test_importing_the_same_chain_again_changes_nothing():
     assert imported(f"Bag Attributes\n{chain}".replace("\n", "\r\n"), root) is root
 
 
+def test_files_may_overlap_and_have_byte_order_marks_and_no_final_line_break():
+    issuing = COMPANY.below("Issuing", x509.BasicConstraints(ca=True, path_length=1))
+    chain = issuing.sign(CSR)
+    root = imported(f"\ufeff{chain}\ufeff{issuing.chain_pem.strip()}{COMPANY.chain_pem.strip()}")
+    assert root.issuer_chain_pem == imported(chain).issuer_chain_pem
+
+
 SIGNED = COMPANY.sign(CSR)
 OWN = SIGNED.removesuffix(COMPANY.chain_pem)
 INVALID = {
-    "not readable": lambda: CSR,
+    "not readable PEM; convert": lambda: CSR,
     "larger than": lambda: SIGNED * 100,
     "no certificate is for the key": lambda: COMPANY.sign(signing_request(ACTIVE)),
     "must come first": lambda: COMPANY.chain_pem + OWN,

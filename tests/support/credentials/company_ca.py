@@ -21,15 +21,15 @@ class CompanyCa:
 
     def __init__(self, now_s: float) -> None:
         self._now_s = now_s
-        self._key, self._name = ec.generate_private_key(ec.SECP256R1()), _name("Company Root")
+        self.key, self._name = ec.generate_private_key(ec.SECP256R1()), _name("Company Root")
         self.chain_pem = ""
-        self.chain_pem = self._issue(self._name, self._key.public_key(), (), 3650)
+        self.chain_pem = self._issue(self._name, self.key.public_key(), (), 3650)
 
     def below(self, name: str, *extensions, days: int = 1000, key=None) -> "CompanyCa":
         """Return an intermediate CA that this one has signed."""
         lower = copy.copy(self)
-        lower._key, lower._name = key or ec.generate_private_key(ec.SECP256R1()), _name(name)
-        lower.chain_pem = self._issue(lower._name, lower._key.public_key(), extensions, days)
+        lower.key, lower._name = key or ec.generate_private_key(ec.SECP256R1()), _name(name)
+        lower.chain_pem = self._issue(lower._name, lower.key.public_key(), extensions, days)
         return lower
 
     def sign(self, csr_pem: str, *extensions, name: str = "", days: int = 365) -> str:
@@ -46,8 +46,8 @@ class CompanyCa:
             x509.BasicConstraints(ca=True, path_length=None),
             key_usage(signs_certificates=True),
             x509.SubjectKeyIdentifier.from_public_key(public_key),
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()),
         )
         for value in {type(one): one for one in (*usual, *extensions)}.values():
             builder = builder.add_extension(value, critical=isinstance(value, x509.BasicConstraints | x509.KeyUsage))
-        return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM).decode() + self.chain_pem
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(Encoding.PEM).decode() + self.chain_pem
