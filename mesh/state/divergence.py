@@ -7,7 +7,7 @@ the last copy of them, so an operator decides whether it follows or becomes the 
 from mesh.errors import Refused
 from mesh.model.replication import Primary
 
-_REVIEW = "`mesh replication resume` in this datacenter lists the changes, and follows it"
+_REVIEW = "To review the changes and follow the primary, run `mesh replication resume` in this datacenter"
 
 
 class Diverged(Refused):
@@ -22,7 +22,7 @@ def require_not_replaced(known: Primary, offered: Primary) -> None:
     if known.cluster_id not in ("", offered.cluster_id) and known.datacenter in ("", offered.datacenter):
         raise Diverged(
             f"{offered.datacenter} is now a different cluster (ID {offered.cluster_id}, not {known.cluster_id}), so "
-            f"replication is paused. Restore its backup there; or {_REVIEW}"
+            f"replication is paused. If it has a backup, restore that there. {_REVIEW}"
         )
 
 

@@ -35,7 +35,7 @@ def mesh_tls(body: LenientTable) -> MeshTls:
     suites = set(_SUITES.values()).intersection(*filter(None, (incoming.cipher_suites, outgoing.cipher_suites)))
     needs_latest = not suites or "1.3" in (incoming.min_version, outgoing.min_version)
     if needs_latest and "1.2" in (incoming.max_version, outgoing.max_version):
-        errors.append("TLS leaves proxies no version and cipher suite in common: raise TLSMaxVersion to TLSv1_3")
+        errors.append("the TLS settings have no version and cipher suite in common: raise TLSMaxVersion to TLSv1_3")
         incoming, outgoing = (replace(one, max_version="1.3") for one in (incoming, outgoing))
     return MeshTls(incoming, outgoing, errors, notices)
 
@@ -50,6 +50,6 @@ def _options(given: LenientTable, where: str, errors: list[str], notices: list[s
     if unused := [quoted(one) for one in named if one not in _SUITES]:
         instead = "proxies use only the ECDHE_ECDSA suites with AES-GCM or ChaCha20"
         rest = "" if suites else ", so they require TLS 1.3"
-        notices.append(f"{where}.CipherSuites: {', '.join(unused)} has no effect: {instead}{rest}")
+        notices.append(f"listing {', '.join(unused)} in {where}.CipherSuites has no effect: {instead}{rest}")
     minimum: TlsVersion = "1.3" if lowest == "TLSv1_3" or (named and not suites) else "1.2"
     return TlsOptions(minimum, "1.2" if highest in (*_OLD_VERSIONS, "TLSv1_2") else "1.3", suites)
