@@ -5,32 +5,32 @@ grows by a quarter. Reference counting frees nearly all objects anyway, so objec
 frozen and skipped by later ones. A rare scan of the frozen objects does not grow with the state either, because its
 numerous rows cannot form cycles and are declared with `gc=False`.
 
+A cycle that outlives one collection, such as an exception and its frames, stays until that scan. Growth is therefore
+measured in allocated blocks. Resident memory does not shrink after a scan, so each scan would raise the next threshold.
+
 Python triggers a collection on the net growth in objects. If new objects replace old ones, as with thousands of
 sleeping tasks, 100,000 of them can accumulate first. `Idle` collects earlier, while the event loop has no work.
 """
 
 import gc
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
-from pathlib import Path
 
 import trio
 
 THOROUGH_EVERY = 400  # one in this many full collections may scan frozen objects, to find old cycles
 THOROUGH_GROWTH = 1.25  # but only if memory has grown by this factor since the last such scan
 SPARING_GROWTH = 16.0  # the same while a long pause must be avoided; only a serious leak reaches it
+SMALL_BLOCKS = 750_000  # an idle agent has 400,000, and scans them in 0.1 s
+SMALL_GROWTH = 1.05  # the factor for a smaller process, whose pause is harmless
 # With Python's defaults (700, 10, 10), a full collection scans up to 100,000 new objects, which takes 0.2 s on a busy
 # host. Lower thresholds split the same work into shorter pauses.
 _THRESHOLDS = 700, 5, 3
 
 LOOK_S = 0.5  # interval of idle collections; with 2,000 services each scans about 5,000 objects in 4 ms
-
-
-def _memory_pages() -> int:
-    """Return this process's resident memory in pages. `getrusage` would include the parent's peak."""
-    return int(Path("/proc/self/statm").read_bytes().split()[1])
 
 
 _avoiding_pauses: list[Callable[[], bool]] = []  # the collector belongs to the process, and so does this
@@ -50,22 +50,28 @@ def long_pauses_avoided(is_critical: Callable[[], bool]) -> Iterator[None]:
 
 
 @contextmanager
-def survivors_spared(memory: Callable[[], int] = _memory_pages, *, offset: int = 0) -> Iterator[None]:
+def survivors_spared(memory: Callable[[], int] = sys.getallocatedblocks, *, offset: int = 0) -> Iterator[None]:
     """Shorten garbage collection pauses while the context is open.
 
     Objects that survive a full collection are frozen (`gc.freeze`), so that later collections skip them. Occasionally
-    they are all scanned again, if the memory use that `memory()` reports has grown. `offset` shifts the schedule of
-    those scans, so that servers which start together do not all pause together.
+    they are all scanned again, if the number of blocks that `memory()` reports has grown. `offset` shifts the schedule
+    of those scans, so that servers which start together do not all pause together.
     """
     looks = count(1 + offset)
-    known = memory()
+    known = 0  # the blocks after the last scan, or at the first check, when the process has started up
+    is_scanning = False
 
     def set_survivors_aside(phase: str, info: dict[str, int]) -> None:
-        nonlocal known
+        nonlocal known, is_scanning
         if phase != "stop" or info["generation"] != 2:
             return
-        if next(looks) % THOROUGH_EVERY == 0 and memory() >= known * _growth():
-            known = memory()
+        if is_scanning:
+            known, is_scanning = memory(), False
+        if next(looks) % THOROUGH_EVERY == 0:
+            blocks = memory()
+            known = known or blocks
+            is_scanning = blocks >= known * _growth(blocks)
+        if is_scanning:
             gc.unfreeze()
         else:
             gc.freeze()
@@ -82,7 +88,9 @@ def survivors_spared(memory: Callable[[], int] = _memory_pages, *, offset: int =
         gc.unfreeze()
 
 
-def _growth() -> float:
+def _growth(blocks: int) -> float:
+    if blocks < SMALL_BLOCKS:
+        return SMALL_GROWTH
     return SPARING_GROWTH if any(is_critical() for is_critical in _avoiding_pauses) else THOROUGH_GROWTH
 
 

@@ -206,6 +206,7 @@ class Prober:
     def _end_probe(self) -> None:
         if self._probe is not None and self._probe.timer is not None:
             self._probe.timer.cancel()
+            self._probe.timer = None  # its action refers to the probe
         self._probe = None
 
     def _judge(self, probe: _Probe, now: float) -> None:

@@ -1,7 +1,13 @@
 import gc
 import weakref
 
-from agent.system.garbage import THOROUGH_EVERY, THOROUGH_GROWTH, long_pauses_avoided, survivors_spared
+from agent.system.garbage import (
+    SMALL_BLOCKS,
+    THOROUGH_EVERY,
+    THOROUGH_GROWTH,
+    long_pauses_avoided,
+    survivors_spared,
+)
 from mesh.model.catalog import Node, Proxy, Service, Upstream
 from mesh.model.check import Check
 
@@ -14,7 +20,7 @@ class Knot:
 
 
 def test_new_garbage_is_found_at_once_and_old_garbage_when_memory_grows():
-    memory = 100
+    memory = SMALL_BLOCKS
     with survivors_spared(lambda: memory):
         old = Knot()
         gc.collect()
@@ -33,10 +39,11 @@ def test_new_garbage_is_found_at_once_and_old_garbage_when_memory_grows():
 
 
 def test_a_leader_postpones_the_scan_of_old_objects():
-    memory, is_leader = 100, True
+    memory, is_leader = SMALL_BLOCKS, True
     with survivors_spared(lambda: memory), long_pauses_avoided(lambda: is_leader):
         old = Knot()
-        gc.collect()
+        for _ in range(THOROUGH_EVERY):
+            gc.collect()
         of_old, memory = weakref.ref(old), 4 * memory
         del old
         for _ in range(THOROUGH_EVERY + 1):
@@ -46,6 +53,17 @@ def test_a_leader_postpones_the_scan_of_old_objects():
         for _ in range(THOROUGH_EVERY + 1):
             gc.collect()
         assert of_old() is None
+
+
+def test_old_garbage_in_a_small_leader_stays_bounded():
+    knots, counts = weakref.WeakSet(), []
+    with survivors_spared(lambda: 10_000 + len(knots)), long_pauses_avoided(lambda: True):
+        for _ in range(20 * THOROUGH_EVERY):
+            knots.add(held := Knot())
+            gc.collect()
+            counts.append(len(knots))
+    assert held in knots
+    assert max(counts) <= 3 * THOROUGH_EVERY + 1
 
 
 def test_catalog_rows_add_nothing_to_a_scan():
