@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint unit format docs released bench wheel image screenshots descriptors lock clean
+.PHONY: help demo test lint unit format docs released chaos bench wheel image screenshots descriptors lock clean
 
 help:  ## Show the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,6 +43,10 @@ docs:  ## Build the manual in .site
 released:  ## Run each release's own tests of the library against the current sources
 	@.ci/install dev
 	$(BIN)/python -m tests.tools.released_tests $(ARGS)
+
+chaos:  ## Run a secured cluster under traffic through 50 rounds of faults (needs root; ARGS=--help)
+	@.ci/install dev system gcc
+	$(BIN)/python -m tests.chaos $(ARGS)
 
 bench:  ## Compare with Envoy, Traefik, etcd and Consul on this machine
 	@.ci/install dev compiled envoy traefik

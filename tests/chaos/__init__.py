@@ -1,0 +1,1 @@
+"""Whole-system fault tests with real agents: `make chaos`."""

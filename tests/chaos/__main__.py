@@ -1,0 +1,172 @@
+"""Runs a secured cluster under traffic through a seeded schedule of faults: `make chaos`. Needs root.
+
+The cluster starts on the previous release and is upgraded first. A failure prints the seed and the schedule, and keeps
+the agents' logs. The seed fixes the schedule, but not the timing of real processes.
+"""
+
+import argparse
+import itertools
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from random import Random
+
+from tests.chaos import checks, faults
+from tests.chaos.cluster import Agent, secured_cluster
+from tests.chaos.faults import Scene
+from tests.chaos.observers import Observers
+from tests.chaos.schedule import Round, rounds
+from tests.chaos.workload import Workload
+from tests.support.agents.processes import READY_S
+from tests.tools.record_release import RELEASES, ROOT, checkout
+
+REST_EVERY = 10  # rounds
+SOAK_GROWTH_MIB_MAX = 2.0
+# Mounts and processes end with these namespaces. The shell is their process 1, and reaps the workers.
+_ISOLATED = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c"]
+_ISOLATED += ['mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && "$@"; exit', "bash"]
+
+
+def _log(text: str) -> None:
+    print(time.strftime("%H:%M:%S"), text, flush=True)
+
+
+def _await(scene: Scene, problem: Callable[[], str], limit_s: float, since: float) -> float:
+    """Poll until there is no problem, and return the seconds since `since`. Report one that is seen after the limit."""
+    late = ""
+    while True:
+        began_s = time.monotonic() - since
+        if not (found := problem()):
+            break
+        late = found if began_s > limit_s else ""
+        assert began_s < limit_s + READY_S, f"{began_s:.0f} s after the faults ended, {found}"
+        time.sleep(0.25)
+    if late:
+        scene.observers.report(f"until {began_s:.0f} s after the faults ended, {late}")
+    return began_s
+
+
+def _settle(scene: Scene, limit_s: float) -> float:
+    """Write new rules, and wait until the whole cluster agrees and has every write. Return the seconds to agreement."""
+    cluster, workload, observers = scene.cluster, scene.workload, scene.observers
+    with workload.paused():
+        since = time.monotonic()
+        workload.revise(cluster.clients[0], insists=True)
+        took_s = _await(scene, lambda: checks.disagreement(cluster, workload, observers), limit_s, since)
+        _await(scene, lambda: checks.lost_write(cluster, workload), READY_S, since)
+    observers.end_excuses()
+    scene.impaired.clear()
+    for agent in cluster.agents:
+        assert agent.alive, f"{agent} has exited"
+        assert "Traceback" not in agent.log.read_text(), f"{agent} has logged a traceback"
+    return took_s
+
+
+def _target(scene: Scene, name: str, rng: Random) -> Agent:
+    if name not in ("leader", "follower"):
+        return next(agent for agent in scene.cluster.agents if agent.name == name)
+    leader = scene.cluster.leader(scene.healthy_servers) if name == "leader" else None
+    return leader or rng.choice([one for one in scene.healthy_servers if one.leader() != one.rpc_address])
+
+
+def _play(scene: Scene, played: Round, rng: Random) -> None:
+    with ExitStack() as stack:
+        for step in played.steps:
+            agent = _target(scene, step.target, rng)
+            _log(f"  {step.fault} {agent}")
+            stack.enter_context(contextmanager(getattr(faults, step.fault))(scene, agent, *step.arguments))
+            scene.workload.revise(rng.choice(scene.healthy_servers or scene.cluster.servers))
+            time.sleep(2)
+        time.sleep(played.hold_s)
+
+
+def _run_rounds(scene: Scene, given: argparse.Namespace, history: list[str]) -> None:
+    cluster, rng = scene.cluster, Random(given.seed)
+    if scene.sources != cluster.sources:
+        _log("upgrade")
+        for agent in cluster.agents:
+            with contextmanager(faults.upgrade)(scene, agent):
+                scene.workload.revise(agent)
+        _settle(scene, READY_S)
+    with scene.workload.paused():
+        rest = checks.Usage.of(cluster)
+    wanted = (one for one in rounds(given.seed) if not given.fault or given.fault in str(one))
+    for number, played in enumerate(itertools.islice(wanted, given.rounds), 1):
+        history.append(f"round {number}: {played}")
+        _log(history[-1])
+        _play(scene, played, rng)
+        _log(f"  agreement after {_settle(scene, given.settle):.1f} s; {scene.observers.calls} calls so far")
+        if number % REST_EVERY == 0 or number == given.rounds:
+            with scene.workload.paused():
+                _await(scene, lambda: checks.Usage.of(cluster).excess_over(rest), READY_S, time.monotonic())
+        if scene.observers.violations and not given.keep_going:
+            return
+        for violation in scene.observers.violations[:3]:
+            history.append(f"  {violation}")
+            _log(f"  VIOLATION {violation}")
+        scene.observers.violations.clear()
+
+
+def _soak(scene: Scene, minutes: int) -> None:
+    """Change services, routes and tokens without faults, and compare the memory at half time and at the end."""
+    began, samples = time.monotonic(), []
+    for minute in range(1, minutes + 1):
+        scene.workload.redeploy()
+        while time.monotonic() < began + 60 * minute:
+            scene.workload.revise(scene.cluster.clients[0])
+            time.sleep(10)
+        samples.append(checks.memory_mib(scene.cluster))
+        _log(f"minute {minute}: {', '.join(f'{name} {mib:.1f}' for name, mib in samples[-1].items())}")
+    _settle(scene, READY_S)
+    for name, mib in samples[-1].items():
+        if (growth := mib - samples[minutes // 2 - 1].get(name, 0)) > SOAK_GROWTH_MIB_MAX:
+            scene.observers.report(f"{name} grew by {growth:.1f} MiB in the second half")
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
+    parser.add_argument("--seed", type=int, default=Random().randrange(10**6), help="default: a random one")
+    parser.add_argument("--rounds", type=int, default=50)
+    parser.add_argument("--fault", help="play only the rounds whose description has this text, such as `restore`")
+    parser.add_argument("--keep-going", action="store_true", help="play the remaining rounds after a violation")
+    parser.add_argument("--settle", type=float, default=10, metavar="SECONDS", help="the time to agree after faults")
+    parser.add_argument("--release", choices=RELEASES[-1:], help="test this release instead of the checkout")
+    parser.add_argument("--soak", type=int, metavar="MINUTES", help="check the growth of memory, without faults")
+    return parser.parse_args()
+
+
+def main() -> int:
+    """Return 1 if there was a violation."""
+    given = _arguments()
+    if os.getppid() != 1 or "CHAOS_IS_ISOLATED" not in os.environ:
+        command = [*_ISOLATED, sys.executable, "-m", "tests.chaos", *sys.argv[1:]]
+        os.execvpe(command[0], command, os.environ | {"CHAOS_IS_ISOLATED": "1"})
+    folder, history = Path(tempfile.mkdtemp(prefix="chaos-")), []
+    sources = checkout(given.release) if given.release else ROOT
+    _log(f"seed {given.seed}, logs in {folder}")
+    with secured_cluster(folder, sources if given.soak else checkout(RELEASES[-1])) as cluster:
+        workload = Workload(cluster, Random(given.seed))
+        scene = Scene(cluster, workload, observers := Observers(cluster, workload), sources)
+        observers.excuse(cluster.clients[0], "from", "open")  # until the sidecars have started
+        with observers.running():
+            try:
+                _settle(scene, READY_S)
+                _soak(scene, given.soak) if given.soak else _run_rounds(scene, given, history)
+            except AssertionError as error:
+                observers.report(str(error))
+            history += [f"  {violation}" for violation in observers.violations[:20]]
+    if any(line.startswith(" ") for line in history):
+        print(f"FAILED with --seed {given.seed}. The logs are in {folder}.", *history, sep="\n")
+        return 1
+    print(f"No violation with --seed {given.seed}, in {observers.calls} calls.")
+    shutil.rmtree(folder, ignore_errors=True)  # the data directories are still mounted
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

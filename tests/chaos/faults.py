@@ -1,0 +1,201 @@
+"""The faults and operations of a chaos run. Each is a generator that begins it, yields, and ends it."""
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.chaos.cluster import Agent, SecuredCluster
+from tests.chaos.observers import Observers, fetch
+from tests.chaos.workload import API_PORT, LEDGER_PORT, Workload, ledger_path, registration
+from tests.support.agents.processes import wait_until
+
+WORKER_PAUSE_S = 7.0
+
+
+@dataclass
+class Scene:
+    """The subjects of a run. `sources` has the version under test, and `impaired` the servers that have a fault."""
+
+    cluster: SecuredCluster
+    workload: Workload
+    observers: Observers
+    sources: Path
+    impaired: list[Agent] = field(default_factory=list)
+    joined: int = 0
+
+    @property
+    def healthy_servers(self) -> list[Agent]:
+        return [server for server in self.cluster.servers if server not in self.impaired]
+
+    def impair(self, agent: Agent, *effects: str) -> None:
+        """Record a fault on a server, or its effects on the calls of a client."""
+        self.impaired += [agent] if agent in self.cluster.servers else []
+        self.observers.excuse(agent, *effects)
+
+
+def _start(*agents: Agent) -> None:
+    for agent in agents:
+        agent.start()
+    for agent in agents:
+        agent.wait_listening()
+
+
+def kill(scene: Scene, agent: Agent) -> Iterator[None]:
+    scene.impair(agent, "to", "from", "open")
+    agent.power_off()
+    yield
+    _start(agent)
+
+
+def outage(scene: Scene, survivor: Agent) -> Iterator[None]:
+    """Kill all servers but one. That is the server with an earlier fault, if there is one."""
+    victims = [server for server in scene.cluster.servers if server is not (scene.impaired or [survivor])[0]]
+    for server in victims:
+        scene.impair(server)
+        server.power_off()
+    yield
+    _start(*victims)
+
+
+def restart(scene: Scene, agent: Agent) -> Iterator[None]:
+    """Restart an agent beside its workers. If that takes over five seconds, callers avoid the host."""
+    scene.observers.excuse(agent, "to")
+    assert agent.stop() == 0, f"{agent} did not stop cleanly"
+    _start(agent)
+    yield
+
+
+def pause(scene: Scene, agent: Agent) -> Iterator[None]:
+    scene.impair(agent)
+    agent.freeze()
+    yield
+    agent.thaw()
+
+
+def _partition(scene: Scene, agent: Agent, sources: list[Agent], destinations: list[Agent]) -> Iterator[None]:
+    scene.impair(agent, "to", "from", "open")
+    agent.drop(sources, destinations)
+    yield
+    agent.drop([], [])
+
+
+def isolate(scene: Scene, agent: Agent) -> Iterator[None]:
+    return _partition(scene, agent, scene.cluster.agents, scene.cluster.agents)
+
+
+def lag(scene: Scene, server: Agent) -> Iterator[None]:
+    """Cut a server off from the other servers, but not from the clients."""
+    return _partition(scene, server, scene.cluster.servers, scene.cluster.servers)
+
+
+def deafen(scene: Scene, agent: Agent) -> Iterator[None]:
+    """Drop all packets that an agent would receive, but none that it sends."""
+    return _partition(scene, agent, scene.cluster.agents, [])
+
+
+def step_clock(scene: Scene, agent: Agent, seconds: int) -> Iterator[None]:
+    scene.impair(agent, "to", "from")  # a client's workers correct their time only after some seconds
+    agent.shift_clock(seconds)
+    yield
+    agent.shift_clock(0)
+
+
+def fill_disk(scene: Scene, agent: Agent) -> Iterator[None]:
+    """Fill the disk. A server that cannot write its log exits, and is started again as its supervisor would."""
+    scene.impair(agent)
+    filler, disk = agent.data_dir / "filler", os.statvfs(agent.data_dir)
+    with filler.open("wb", buffering=0) as file, suppress(OSError):
+        os.posix_fallocate(file.fileno(), 0, (disk.f_bavail - 256) * disk.f_frsize)
+        file.seek(0, os.SEEK_END)
+        while True:
+            file.write(bytes(disk.f_frsize))
+    yield
+    filler.unlink()
+    if agent in scene.cluster.servers:
+        wait_until(lambda: not agent.alive or agent.writes())
+        if not agent.alive:
+            _start(agent)
+
+
+def kill_workers(scene: Scene, agent: Agent) -> Iterator[None]:
+    scene.impair(agent, "to", "from", "open")
+    agent.kill_workers()
+    yield
+
+
+def pause_workers(scene: Scene, agent: Agent) -> Iterator[None]:
+    """Pause the workers while their agent has a new sidecar for them. Their connections must survive."""
+    scene.impair(agent, "to", "from")
+    workers = agent.worker_pids()
+    for pid in workers:
+        os.kill(pid, signal.SIGSTOP)
+    agent.call("PUT", "/v1/agent/service/register", registration(agent, "new", "new", 7001), timeout_s=1)
+    time.sleep(WORKER_PAUSE_S)
+    for pid in workers:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    yield
+    agent.call("PUT", "/v1/agent/service/deregister/new")
+
+
+def restore(scene: Scene, server: Agent) -> Iterator[None]:
+    """Restore a snapshot from before a deployment."""
+    workload, caller = scene.workload, scene.cluster.clients[0]
+    snapshot = workload.save_snapshot(server)
+    workload.redeploy()
+    with scene.observers.rules_may_go_back():
+        workload.restore(server, *snapshot)
+        for _ in range(2):  # the sidecar may still have the revision from before the restore
+            workload.revise(server, insists=True)
+        path = ledger_path(workload.revision - 1)
+        wait_until(lambda: fetch(caller, LEDGER_PORT, path)[0] == 403, why=lambda: "no new rules after a restore")
+    yield
+
+
+def rotate_service_ca(_: Scene, server: Agent) -> Iterator[None]:
+    bits = server.read("/v1/connect/ca/configuration")["Config"].get("PrivateKeyBits")
+    config = {"PrivateKeyType": "ec", "PrivateKeyBits": 256 if bits == 384 else 384}
+    server.insist("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
+    yield
+
+
+def _run(agent: Agent, *arguments: str) -> str:
+    """Repeat a command until it succeeds, and return its output."""
+    runs = []
+    wait_until(lambda: runs.append(agent.mesh(*arguments)) or runs[-1].returncode == 0, why=lambda: runs[-1].stderr)
+    return runs[-1].stdout.strip()
+
+
+def rotate_agent_ca(_: Scene, server: Agent) -> Iterator[None]:
+    _run(server, "tls", "rotate")
+    yield
+
+
+def join(scene: Scene, server: Agent) -> Iterator[None]:
+    """Add a host of the previous release with a single-use token, upgrade it while it serves `api`, and remove it."""
+    scene.joined += 1
+    name, caller = f"new{scene.joined}", scene.cluster.clients[0]
+    agent = Agent(
+        name, scene.cluster.spare, scene.cluster, join_token=_run(server, "join-token", "create", "-node", name)
+    )
+    _start(agent)
+    instance = scene.workload.deploy(agent)
+    wait_until(lambda: fetch(caller, API_PORT) == (200, instance), why=lambda: f"{name} gets no calls")
+    agent.run_from(scene.sources)
+    assert agent.stop() == 0, f"{agent} did not stop cleanly"
+    _start(agent)
+    yield
+    scene.workload.retire(agent, instance)
+    _run(agent, "leave")
+    agent.power_off()
+
+
+def upgrade(scene: Scene, agent: Agent) -> Iterator[None]:
+    """Restart an agent with the version under test, and wait until it works, as the upgrade guide describes."""
+    agent.run_from(scene.sources)
+    yield from restart(scene, agent)
+    agent.wait_ready()

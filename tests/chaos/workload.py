@@ -1,0 +1,181 @@
+"""The services of a chaos run, the random writes, and the record of what the cluster has acknowledged.
+
+c1 has the callers: `web`, and the gateway `edge`. c2 has `api`, `ledger` and the TCP service `db`. c3 has a second
+`api`, which is redeployed again and again.
+"""
+
+import itertools
+import json
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import Random
+
+from tests.chaos.cluster import Agent, SecuredCluster
+from tests.support.peers.socket_peers import Application
+
+API_PORT, DB_PORT, LEDGER_PORT, GATEWAY_PORT = 9191, 9192, 9193, 8443  # on c1
+KEYS, TOKENS, JOBS = 500, 20, 3  # how many exist at a time
+_PASSING = {"TTL": "24h", "Status": "passing"}
+_GATEWAY_API = "gateway.networking.k8s.io/v1"
+_RESOURCES = (
+    {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
+    {"Kind": "service-defaults", "Name": "db", "Protocol": "tcp"},
+    {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Action": "allow"}]},
+    {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": n, "Action": "allow"} for n in ("web", "edge")]},
+    {
+        "apiVersion": _GATEWAY_API,
+        "kind": "Gateway",
+        "metadata": {"name": "edge"},
+        "spec": {"gatewayClassName": "mesh", "listeners": [{"name": "http", "port": GATEWAY_PORT, "protocol": "HTTP"}]},
+    },
+)
+
+
+def ledger_path(revision: int) -> str:
+    """Return a path that this revision and all earlier ones allow, and that all later ones deny."""
+    return "/" + "x" * revision
+
+
+def _revised(revision: int) -> tuple[dict, ...]:
+    """Return the intention of `ledger` and the routes to `api`, on which only /revision/N is routed to no instance."""
+    permission = {"Action": "allow", "HTTP": {"PathPrefix": ledger_path(revision)}}
+    redirect = {
+        "matches": [{"path": {"type": "Exact", "value": f"/revision/{revision}"}}],
+        "filters": [{"type": "RequestRedirect", "requestRedirect": {"hostname": "example.com"}}],
+    }
+    parents = {"sidecars": {"group": "", "kind": "Service", "name": "api"}, "gateway": {"name": "edge"}}
+    rules = [redirect, {"backendRefs": [{"name": "api", "port": 80}]}]
+    return (
+        {"Kind": "service-intentions", "Name": "ledger", "Sources": [{"Name": "web", "Permissions": [permission]}]},
+        *(
+            {
+                "apiVersion": _GATEWAY_API,
+                "kind": "HTTPRoute",
+                "metadata": {"name": name},
+                "spec": {"parentRefs": [parent], "rules": rules},
+            }
+            for name, parent in parents.items()
+        ),
+        {"Kind": "service-defaults", "Name": "revision", "Meta": {"number": str(revision)}},
+    )
+
+
+def _stream(resources: tuple[dict, ...]) -> bytes:
+    return "\n---\n".join(map(json.dumps, resources)).encode()
+
+
+def registration(agent: Agent, name: str, instance: str, port: int, **upstreams: int) -> dict:
+    """Return a service with a sidecar. Its check always passes, so only the agent's failure takes it out of service."""
+    proxy = {
+        "LocalServiceAddress": agent.address,
+        "Upstreams": [
+            {"DestinationName": upstream, "LocalBindAddress": agent.address, "LocalBindPort": local_port}
+            for upstream, local_port in upstreams.items()
+        ],
+    }
+    sidecar = {"Proxy": proxy, "Check": _PASSING}
+    return {"Name": name, "ID": instance, "Port": port, "Connect": {"SidecarService": sidecar}}
+
+
+class Workload:
+    """The deployed applications, and the writes that the cluster must not lose."""
+
+    def __init__(self, cluster: SecuredCluster, rng: Random) -> None:
+        self._cluster, self._rng = cluster, rng
+        self._numbers = itertools.count(1)
+        self._lock = threading.RLock()  # held during each write
+        self._applications: dict[str, Application] = {}
+        self._jobs: deque[str] = deque()
+        self.instances: dict[str, int] = {}  # the port of each instance of `api`
+        self.revision = 0  # the last one that was attempted
+        self.keys: dict[str, int] = {}  # each has at least this value
+        self.tokens: list[str] = []
+        caller, callee, other = cluster.clients
+        caller.insist("PUT", "/v1/resources", _stream(_RESOURCES))
+        self.revise(caller, insists=True)
+        self.deploy(callee)
+        self._redeployed = self.deploy(other)
+        self._run(callee, "db", "db", 5432, kind="tcp")
+        self._run(callee, "ledger", "ledger", 8080)
+        web = registration(caller, "web", "web", 8080, api=API_PORT, db=DB_PORT, ledger=LEDGER_PORT)
+        for service in (web, {"Name": "edge", "Kind": "api-gateway", "Address": caller.address}):
+            caller.insist("PUT", "/v1/agent/service/register", service)
+
+    def _run(self, agent: Agent, name: str, instance: str, port: int, kind: str = "http") -> None:
+        with agent.host.entered():
+            self._applications[instance] = Application(agent.address, port, name=instance, kind=kind)
+        agent.insist("PUT", "/v1/agent/service/register", registration(agent, name, instance, port))
+
+    def deploy(self, agent: Agent) -> str:
+        """Start an instance of `api`, which responds with its ID, and return that ID."""
+        port = 10_000 + len(self._applications)
+        instance = f"api-{port}"
+        self._run(agent, "api", instance, port)
+        self.instances[instance] = port
+        return instance
+
+    def retire(self, agent: Agent, instance: str) -> None:
+        """Drain an instance of `api` as a deployment does, and stop it."""
+        drained = agent.mesh("maint", "-enable", "-drain", f"-service={instance}")
+        assert drained.returncode == 0, drained.stderr
+        agent.insist("PUT", f"/v1/agent/service/deregister/{instance}")
+        self._applications[instance].stop()
+        del self.instances[instance]
+
+    def redeploy(self) -> None:
+        """Replace the instance of `api` on c3."""
+        agent, former = self._cluster.clients[2], self._redeployed
+        self._redeployed = self.deploy(agent)
+        self.retire(agent, former)
+
+    def revise(self, agent: Agent, *, insists: bool = False) -> None:
+        """Write the next revision of the rules, which denies one more path."""
+        with self._lock:
+            self.revision += 1
+            write = agent.insist if insists else lambda *request: agent.call(*request, timeout_s=3)
+            write("PUT", "/v1/resources", _stream(_revised(self.revision)))
+
+    def write_at_random(self) -> None:
+        """Attempt one write, through any agent."""
+        writes, weights = (self._write_key, self._replace_token, self._replace_job), (40, 4, 1)
+        with self._lock:
+            self._rng.choices(writes, weights)[0](self._rng.choice(self._cluster.agents), next(self._numbers))
+
+    def _write_key(self, agent: Agent, number: int) -> None:
+        key = f"chaos/{number % KEYS}"
+        if agent.call("PUT", f"/v1/kv/{key}", number, timeout_s=2)[0] == 200:
+            self.keys[key] = number
+
+    def _replace_token(self, agent: Agent, number: int) -> None:
+        token = {"ExpirationTTL": "1h", "ServiceIdentities": [{"ServiceName": f"job-{number}"}]}
+        status, body, _ = agent.call("PUT", "/v1/acl/token", token, timeout_s=2)
+        if status == 200:
+            self.tokens.append(json.loads(body)["AccessorID"])
+        if len(self.tokens) > TOKENS:
+            agent.call("DELETE", f"/v1/acl/token/{self.tokens.pop(0)}", timeout_s=2)
+
+    def _replace_job(self, _: Agent, number: int) -> None:
+        agent, name = self._cluster.clients[2], f"job-{number}"
+        if len(self._jobs) < JOBS:
+            self._jobs.append(name)
+            agent.call("PUT", "/v1/agent/service/register", registration(agent, name, name, 7000), timeout_s=2)
+        elif agent.call("PUT", f"/v1/agent/service/deregister/{self._jobs[0]}", timeout_s=2)[0] in (200, 404):
+            self._jobs.popleft()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Hold the random writes back."""
+        with self._lock:
+            yield
+
+    def save_snapshot(self, agent: Agent) -> tuple[bytes, dict[str, int], list[str]]:
+        """Return a snapshot, and the keys and tokens that it must contain."""
+        with self._lock:
+            return agent.insist("GET", "/v1/snapshot"), dict(self.keys), list(self.tokens)
+
+    def restore(self, agent: Agent, archive: bytes, keys: dict[str, int], tokens: list[str]) -> None:
+        with self._lock:
+            agent.insist("PUT", "/v1/snapshot", archive)
+            self.keys, self.tokens = keys, tokens
