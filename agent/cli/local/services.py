@@ -1,6 +1,6 @@
 """`mesh services register|deregister`."""
 
-import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -83,10 +83,15 @@ def register(
         )
     for definition in definitions:
         response = api.call("PUT", "/v1/agent/service/register", body=definition)
-        for warning in response.headers.get_list("Warning"):
-            click.echo(f"Note: {json.loads(warning.removeprefix('299 - '))}", err=True)
+        for notice in notices_in(response.headers.get("Warning", "")):
+            click.echo(f"Note: {notice}", err=True)
         click.echo(f"Registered service: {_field(definition, 'name')}")
     tell_unknown(api, (name for definition in definitions for name in _upstreams(definition)))
+
+
+def notices_in(warnings: str) -> list[str]:
+    """Return the agent's notices in the joined `Warning` headers. A proxy may have added warnings of its own."""
+    return [re.sub(r"\\(.)", r"\1", text) for text in re.findall(r'299 - "((?:[^"\\]|\\.)*)"', warnings)]
 
 
 def _upstreams(value: Json) -> Iterator[str]:
