@@ -48,7 +48,7 @@ local function ipv6(text)
   if gap and (gap == 0 and not before or gap > 0 and before) then return left .. ("0"):rep(gap) .. right end
 end
 local function parsed(entry)
-  local text = entry:match("^%s*(.*%S)") or ""
+  local text = entry:find("%S") and entry:match("^%s*(.*%S)") or "" -- on only blanks, the match takes quadratic time
   text = text:match("^%[([^%]]*)") or text:match("^([^:]*):[^:]*$") or text
   local bits = #text <= 45 and (ipv4(text) or ipv6(text:match("^([^%%]*)%%[^%%/]+$") or text))
   if bits and bits:sub(1, 96) == mapped then bits = bits:sub(97) end

@@ -279,6 +279,7 @@ def test_an_application_gets_the_same_client_address_from_both_proxies(world, tm
     hops = ("10.0.0.1", "10.1.1.1:443", "::ffff:10.0.0.2", "[fd00::1]")
     lists = [[GOOD, one, *rng.choices(hops, k=rng.randrange(3))] for one in ENTRIES]
     lists += [[BAD, *rng.choices(hops, k=count)] for count in (15, 16, 30)]
+    lists.append([GOOD, " " * 30_000, hops[0]])
     with world.both(tmp_path, [row]) as [ports]:
         for entries in lists:
             seen = [world.received(row, port, forwarded(",".join(entries))) for port in ports]
