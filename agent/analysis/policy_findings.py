@@ -12,7 +12,7 @@ from agent.analysis.envoy_notes import envoy_notes, has_conditions
 from agent.analysis.findings import Finding, some_names
 from agent.analysis.ignored_settings import ignored_settings
 from agent.analysis.located import Located
-from agent.analysis.upgrade_findings import upgrade_problems
+from agent.analysis.upgrade_findings import pending_limits, upgrade_problems
 from agent.analysis.workloads import MemberTags, Workload, Workloads
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
@@ -78,7 +78,7 @@ class PolicyChecks:
         stored, workloads = await self._read(backend, proposed, ReadOptions())
         intentions = (await backend.read(ListIntentions(), ReadOptions())).value
         sources = await self._sources(backend, proposed, ReadOptions())
-        resources = [entry for entry in stored.values() if entry.kind == RESOURCE]
+        resources, members = [entry for entry in stored.values() if entry.kind == RESOURCE], self._members()
         others = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in _OTHER_KINDS]
         entries = by_name(entry for answer in others for entry in answer.value) | dict(stored)
         return await computed(
@@ -86,6 +86,7 @@ class PolicyChecks:
             lambda: (
                 *_of_resources(resources, workloads, sources),
                 *_of_intentions(intentions, workloads),
+                *pending_limits(stored, workloads, members),
                 *ignored_settings(entries.values(), workloads.proxies),
             ),
             rows=len(workloads.all),
@@ -276,10 +277,17 @@ def _of_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads
         yield "protocol-assumed", text, "set Protocol in the service-defaults of each service"
     opaque = [one for one in inspected if one.protocol and not is_http_like(one.protocol)]
     if own.authentications:
+        by_name = {one.name for one in opaque if one.is_tcp_by_name}
         with_http = {one.service for one in inspected if one.port_name and is_http_like(one.protocol or "http")}
         opaque = [one for one in opaque if not (one.is_never_http and one.service in with_http)]
         closed = {one.name for one in opaque if alone.workload(one.service, one.labels).must_verify_tokens}
         effect = "sidecars cannot verify JWTs and deny every connection"
+        if skipped := by_name - closed:
+            text = f"no JWT is verified for {some_names(skipped)}, only because the port is named tcp"
+            advice = (
+                "state each port's protocol, http or tcp: in Kubernetes with appProtocol, and otherwise with Protocol"
+            )
+            yield "jwt-skipped", text, advice
     else:
         closed, effect = {one.name for one in opaque}, "its HTTP conditions cannot be checked and fail closed"
     if closed:

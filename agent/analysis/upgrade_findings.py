@@ -1,21 +1,57 @@
-"""Findings about resources that an earlier release stored, and that this release reads or validates differently."""
+"""Findings about what an earlier release stored, and this release reads or validates differently."""
 
 from collections.abc import Iterator
 
+from agent.analysis.findings import Finding, some_names
 from agent.analysis.ignored_settings import is_about_no_effect
+from agent.analysis.workloads import MemberTags, Workloads
 from agent.config.documents import read_yaml
 from agent.definitions.resources import read_resources
+from agent.gossip.servers import VERSION_TAG
 from agent.parsing.yaml_limits import MisplacedYaml
+from mesh.effective.workload import MESH_ENTRY
 from mesh.errors import ConfigError
+from mesh.http.receiver import HEAD_BYTES_MAX
+from mesh.names import fold
 from mesh.resources.document import Document, document_of
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.istio.service_entry_caveats import mtls_note
 from mesh.resources.review import review
 from mesh.resources.validity import dropped_fields
-from mesh.traffic.fields import Table
+from mesh.traffic.edge import TlsOptions
+from mesh.traffic.effective import Entries
+from mesh.traffic.fields import Table, lenient_body
+from mesh.traffic.mesh_tls import mesh_tls
 
 _OUTDATED = "outdated-resource"
 _CORRECT = "correct it and apply it again"
+_WITHOUT_LIMITS = ("0.1.", "0.2.", "0.3.")  # the releases that ignore them
+
+
+def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
+    """Yield the TLS and header limits that agents still ignore, and that can cut clients once those are upgraded."""
+    nodes: dict[str, set[str]] = {}
+    for one in workloads.all:
+        if one.node in members and members[one.node].get(VERSION_TAG, "0.1.").startswith(_WITHOUT_LIMITS):
+            nodes.setdefault(fold(one.service), set()).add(one.node)
+    tls = mesh_tls(lenient_body(stored.get(MESH_ENTRY)))
+    if nodes and (tls.incoming, tls.outgoing) != (TlsOptions(), TlsOptions()):
+        native = f", such as the Connect-native {some_names(workloads.native)}," if workloads.native else ""
+        text = (
+            f"TLS takes effect when you upgrade {some_names(set[str]().union(*nodes.values()))}. Clients and servers "
+            f"that are not proxies of this cluster{native} then need one of its versions and cipher suites"
+        )
+        yield Finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
+    for service, older in sorted(nodes.items()):
+        limit_kb = lenient_body(stored.get(("service-defaults", service))).count("MaxRequestHeadersKB")
+        if 0 < limit_kb * 1024 < HEAD_BYTES_MAX:
+            text = (
+                f"MaxRequestHeadersKB takes effect when you upgrade {some_names(older)}. Requests with more than "
+                f"{limit_kb} KiB of headers then get 431"
+            )
+            yield Finding(
+                "changed-meaning", f"service-defaults {service}", text, "check its callers, or raise the limit"
+            )
 
 
 def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:

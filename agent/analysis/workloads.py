@@ -12,7 +12,14 @@ from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, Proxy, Service, ServicePort
 from mesh.model.check import NodeHealth
 from mesh.model.owners import registered_owner
-from mesh.model.ports import application_ports, are_peers, is_never_http, is_tcp_only_by_name, port_protocol
+from mesh.model.ports import (
+    application_ports,
+    are_peers,
+    is_never_http,
+    is_tcp_only_by_name,
+    may_be_http,
+    port_protocol,
+)
 from mesh.model.query import Answer
 from mesh.names import fold
 from mesh.proxyconfig.proxy_defaults import with_defaults
@@ -45,6 +52,7 @@ class Workload(NamedTuple):
     release: Release
     port_name: str = ""  # set if the sidecar has several ports
     is_never_http: bool = False
+    is_tcp_by_name: bool = False  # nothing but its name `tcp` declares that protocol
     is_gateway: bool = False  # its clients are outside the mesh, so no intention applies to them
     is_envoy: bool = False  # its registration names an external owner
     is_proxied: bool = False  # it is a gateway with trusted proxies
@@ -70,6 +78,7 @@ class Workloads:
         self.is_federated = is_federated  # other datacenters have more callers
         self.is_complete = not nodes.meta.is_less
         self.proxies = [service for row in nodes.value for service in row.services if service.proxy is not None]
+        self.native = {service.service for row in nodes.value for service in row.services if service.connect_native}
         sidecars = list(_sidecars(nodes.value))
         self.names = {fold(service.service) for row in nodes.value for service in row.services}
         if self.is_complete:
@@ -93,6 +102,7 @@ class Workloads:
                 release_of(members.get(node)),
                 port.name if len(proxy.local_service_ports) > 1 else "",
                 is_never_http(port),
+                is_tcp_only_by_name(port) and with_defaults(proxy, self.config).config.get("protocol") != "tcp",
                 is_envoy=registered_owner(service) == "external",
             )
             for node, service, proxy in sidecars
@@ -127,7 +137,7 @@ class Workloads:
 def _declared_protocol(proxy: Proxy, port: ServicePort, config: EffectiveConfig, labels: Labels) -> str:
     """Return a port's protocol, or "" if a security resource that inspects requests would make it http."""
     declared = LenientTable(with_defaults(proxy, config).config).text("protocol")
-    if not declared and is_tcp_only_by_name(port):
+    if not declared and may_be_http(port):
         return "" if config.workload(proxy.destination_service_name, labels).must_verify_tokens else "tcp"
     is_routed = config.service(proxy.destination_service_name).is_protocol_implied
     implied = "http" if is_routed and not are_peers(proxy.local_service_ports) else ""

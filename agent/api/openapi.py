@@ -16,7 +16,16 @@ import msgspec
 from agent.api.middleware.permissions import PERMISSIONS
 from agent.api.query_descriptions import describe_parameter
 from agent.http.body_types import Schema, describe_body
-from agent.http.request import JSON_TYPE, READ_HEADERS, Answer, ApiRequest, ApiResponse, Route, json_response
+from agent.http.request import (
+    FILTERED_HEADER,
+    JSON_TYPE,
+    READ_HEADERS,
+    Answer,
+    ApiRequest,
+    ApiResponse,
+    Route,
+    json_response,
+)
 from agent.system.version import CONSUL_API_VERSION
 
 _TEXT: Schema = {"type": "string"}
@@ -47,9 +56,10 @@ _HEADERS: Mapping[str, tuple[Schema, str]] = {
         "The consistency mode that was used",
     ),
     "X-Consul-Query-Backend": (_TEXT, "The mechanism used for blocking queries"),
+    FILTERED_HEADER: ({"enum": ["true"]}, "Set if ACLs removed some results, for a caller with a token"),
     "X-Consul-ContentHash": (_TEXT, "The hash of the result; pass it as `hash` for a blocking query"),
     "X-Consul-Reason": (_TEXT, "A short explanation of the status"),
-    "Warning": (_TEXT, 'A setting that was accepted and has no effect, as `299 - "TEXT"`; one header for each'),
+    "Warning": (_TEXT, 'A setting that has no effect or is only approximated, as `299 - "TEXT"`; one header for each'),
     "X-Cache": ({"enum": ["HIT", "MISS"]}, "With `cached`: whether the agent's cache had the result"),
     "Age": (_NUMBER, "With `cached`: seconds since a server last confirmed the result"),
 }

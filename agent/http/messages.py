@@ -27,7 +27,8 @@ EFFECTIVE_CONSISTENCY: Final = {"default": "leader", "consistent": "consistent",
 
 TextHeaders: TypeAlias = tuple[tuple[str, str], ...]
 
-FILTERED_BY_ACLS: Final = (("X-Consul-Results-Filtered-By-ACLs", "true"),)
+FILTERED_HEADER: Final = "X-Consul-Results-Filtered-By-ACLs"
+FILTERED_BY_ACLS: Final = ((FILTERED_HEADER, "true"),)
 
 
 class ApiRequest:

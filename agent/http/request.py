@@ -10,6 +10,7 @@ from typing import IO, Literal
 import msgspec
 
 from agent.http.messages import EFFECTIVE_CONSISTENCY as EFFECTIVE_CONSISTENCY
+from agent.http.messages import FILTERED_HEADER as FILTERED_HEADER
 from agent.http.messages import JSON_TYPE as JSON_TYPE
 from agent.http.messages import TEXT_TYPE as TEXT_TYPE
 from agent.http.messages import ApiRequest as ApiRequest
@@ -33,6 +34,7 @@ READ_HEADERS = (  # response headers of every cluster state read
     "X-Consul-Lastcontact",
     "X-Consul-Effective-Consistency",
     "X-Consul-Query-Backend",
+    FILTERED_HEADER,
 )
 
 BODY_BYTES_MAX = 512 * 1024  # the default of kv_max_value_size; far larger than any registration

@@ -52,11 +52,16 @@ def is_never_http(port: ServicePort) -> bool:
 
 
 def is_tcp_only_by_name(port: ServicePort) -> bool:
-    """Return True for a default port that is called `tcp` or `tcp-*`, and has no protocol of its own.
+    """Return True for a port that is called `tcp` or `tcp-*`, and has no protocol of its own."""
+    return not port.protocol and port.name.partition("-")[0].lower() == "tcp"
 
-    That name is also chosen for the transport of an HTTP server. In Kubernetes it states the protocol, as in Istio.
+
+def may_be_http(port: ServicePort) -> bool:
+    """Return True for a default port whose name `tcp` may only describe the transport of an HTTP server.
+
+    In Kubernetes that name states the protocol, as in Istio.
     """
-    return port.default and not (port.protocol or port.service_port) and port.name.partition("-")[0].lower() == "tcp"
+    return port.default and not port.service_port and is_tcp_only_by_name(port)
 
 
 def port_label(name: str) -> str:

@@ -17,7 +17,7 @@ from mesh.model.catalog import Proxy, ServicePort
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.match import RouteMatch
-from mesh.model.ports import PORTS_MAX, application_ports, are_peers, is_never_http, is_tcp_only_by_name, port_protocol
+from mesh.model.ports import PORTS_MAX, application_ports, are_peers, is_never_http, may_be_http, port_protocol
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
 from mesh.proxy.sidecar_config import (
     CONNECT_TIMEOUT_S,
@@ -69,7 +69,7 @@ def inbound_listener(facts: SidecarFacts, proxy: Proxy, warnings: list[str]) -> 
 def inbound_protocol(config: EffectiveConfig, workload: WorkloadConfig, proxy: Proxy, port: ServicePort) -> str:
     """Return the protocol of one of the application's ports. `proxy` includes the defaults from config entries."""
     declared = LenientTable(proxy.config).text("protocol")
-    if not declared and is_tcp_only_by_name(port) and workload.must_verify_tokens:
+    if not declared and may_be_http(port) and workload.must_verify_tokens:
         return "http"
     follows_routes = bool(port.name) and not are_peers(proxy.local_service_ports)
     is_routed = follows_routes and config.service(proxy.destination_service_name).is_protocol_implied

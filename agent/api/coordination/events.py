@@ -8,7 +8,7 @@ import trio
 from agent.api.common import answers
 from agent.api.common.family import filtered_header
 from agent.gossip.user_events import UserEvent, UserEvents
-from agent.http.request import ApiRequest, ApiResponse, Route, index_header, json_response
+from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, Route, index_header, json_response
 from agent.rpc.calls import EventCall
 from agent.state.backends.asking import Datacenter
 from mesh.errors import LimitExceeded, Refused
@@ -56,6 +56,7 @@ class EventsApi:
                 "/v1/event/list",
                 self._list,
                 query=("name", "index", "wait"),
+                headers=(FILTERED_HEADER,),
                 summary="List the recent events that this agent received, oldest first",
                 answer=list[Event],
             ),

@@ -9,6 +9,7 @@ from agent.api.common import answers
 from agent.api.common.family import StateFamily
 from agent.api.common.filtering import filtered, filtered_map, matcher
 from agent.api.common.shapes import node_service_shape, node_shape, service_node_shape
+from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import (
     DEREGISTER_FIELDS,
     REGISTER_FIELDS,
@@ -23,6 +24,7 @@ from mesh.model.catalog import ServiceNode
 from mesh.model.query import GetNodeServices, ListNodeHealth, ListNodes, ListServiceNodes, ListServices, of_peer
 from mesh.model.slices import Sliced
 from mesh.state.catalog_lists import tags_among
+from mesh.traffic.proxy_keys import ignored_keys
 
 
 class NodeServices(TypedDict):
@@ -106,6 +108,7 @@ class CatalogApi(StateFamily):
                 body=REGISTER_FIELDS,
                 summary="Register a node, service or check directly in the catalog, without an agent",
                 answer=bool,
+                headers=(WARNING,),
             ),
             Route(
                 "PUT",
@@ -200,7 +203,11 @@ class CatalogApi(StateFamily):
         except TooNew:  # retry in the format of older servers; any other new feature still fails
             service = command.service and with_upstream_types(command.service)
             applied = await backend.apply(replace(command, service=service))
-        return json_response(require_applied(applied))
+        is_applied, service = require_applied(applied), command.service
+        if service is None or service.proxy is None:
+            return json_response(is_applied)
+        notices = list(ignored_keys(service.proxy))
+        return json_response(is_applied, headers=warning_headers(f"service {service.service_id}", notices))
 
     async def _deregister(self, request: ApiRequest) -> ApiResponse:
         command, datacenter = deregister_command(request.json(), self._datacenter)

@@ -13,7 +13,7 @@ from agent.api.common.shapes import JsonObject, coordinate_shape
 from agent.api.local.debug_config import debug_config
 from agent.api.local.host_facts import HostFacts, host_facts
 from agent.config import AgentConfig
-from agent.http.request import Answer, ApiRequest, ApiResponse, Route, empty_response, json_response
+from agent.http.request import FILTERED_HEADER, Answer, ApiRequest, ApiResponse, Route, empty_response, json_response
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
@@ -224,6 +224,7 @@ class AgentApi:
                 "/v1/agent/members",
                 self._members,
                 query=("wan", "segment", "filter"),
+                headers=(FILTERED_HEADER,),
                 summary="List the members of the gossip pool",
                 answer=list[GossipMember],
             ),

@@ -27,6 +27,7 @@ from agent.checks.runner import CheckRunner
 from agent.definitions import CHECK_FIELDS, SERVICE_FIELDS, check_definition, service_definition
 from agent.gateways.tokens import GatewayTokens
 from agent.http.request import (
+    FILTERED_HEADER,
     NOT_FOUND,
     Answer,
     ApiRequest,
@@ -146,6 +147,7 @@ class AgentServicesApi:
                 "/v1/agent/services",
                 self._list_services,
                 query=("filter",),
+                headers=(FILTERED_HEADER,),
                 summary="List this agent's services, keyed by ID",
                 answer=dict[str, answers.AgentService],
             ),
@@ -203,6 +205,7 @@ class AgentServicesApi:
                 "/v1/agent/checks",
                 self._list_checks,
                 query=("filter",),
+                headers=(FILTERED_HEADER,),
                 summary="List this agent's checks, keyed by ID",
                 answer=dict[str, answers.HealthCheck],
             ),

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypedDict
 
 from agent.api.common.family import filtered_header
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, Route, json_response
 from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
 from mesh.model.owners import Owner
 from mesh.proxy.sync_status import ProxySync
@@ -50,6 +50,7 @@ class ProxiesApi:
                 "/v1/mesh/proxies",
                 self._list,
                 query=("dc", "unsynced"),
+                headers=(FILTERED_HEADER,),
                 summary="List all sidecars and gateways with the age of their configuration, and the stale agents",
                 answer=ProxyList,
             ),

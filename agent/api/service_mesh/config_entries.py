@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Never, TypedDict
 
+from agent.analysis.policy_findings import PolicyChecks
 from agent.api.common import answers
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filtered
@@ -59,6 +60,7 @@ class ConfigApi(StateFamily):
     def __init__(self, backend: Backend, datacenter: str, runtime: Runtime) -> None:
         super().__init__(backend, datacenter)
         self._runtime = runtime
+        self._checks = PolicyChecks(dict)
         self._statuses = EntryStatuses(datacenter)
 
     def routes(self) -> Sequence[Route]:
@@ -134,6 +136,8 @@ class ConfigApi(StateFamily):
         require_write(request.rights, entry.kind, entry.name, entry)  # before revealing any stored state
         current = (await self._agents_own.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value
         require_stored_key(entry, current)
+        found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
+        notices += (f"{one.text}; {one.advice}" for one in found)
         warnings = partial(warning_headers, f"{entry.kind} {entry.name}", notices)
         if current is not None and same_contents(entry, current):
             if not current.is_replicated:

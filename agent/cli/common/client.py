@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import re
 import ssl
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -279,6 +280,17 @@ class Api:
                 f"the response from {self._shown} is not JSON; check that this is the address of a Mesh or Consul agent"
             )
         return answer
+
+
+def print_warnings(response: httpx.Response) -> None:
+    """Print the notices in the `Warning` headers of a response to stderr."""
+    for notice in notices_in(response.headers.get("Warning", "")):
+        click.echo(f"Note: {notice}", err=True)
+
+
+def notices_in(warnings: str) -> list[str]:
+    """Return the agent's notices in the joined `Warning` headers. A proxy may have added warnings of its own."""
+    return [re.sub(r"\\(.)", r"\1", text) for text in re.findall(r'299 - "((?:[^"\\]|\\.)*)"', warnings)]
 
 
 def is_filtered(response: httpx.Response) -> bool:

@@ -256,7 +256,9 @@ def _of_services(queries: Queries, own: findings.Own | None) -> Iterator[Finding
 
     def look(traffic: Traffic) -> Iterator[Finding]:
         yield from findings.of_silent(traffic, overview)
-        yield from traffic_findings.of_traffic(traffic, overview, analysis, queries.sample, queries.failing_hop)
+        yield from traffic_findings.of_traffic(
+            traffic, overview, analysis, queries.sample, queries.failing_hop, queries.terminating_gateways
+        )
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
     if egress := queries.optional("/v1/mesh/egress", traffic_findings.ObservedEgress):  # older agents lack it

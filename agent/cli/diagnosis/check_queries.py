@@ -9,10 +9,11 @@ from typing import Final, TypeVar
 import httpx
 import msgspec
 
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, is_filtered
+from agent.cli.common.client import Api, CallFailed, ErrorResponse, is_filtered, segment
 from agent.cli.common.failing_hops import FailingHop, ask_failing_hop
 from agent.cli.diagnosis.findings import Finding
 from agent.cli.diagnosis.traffic_findings import Call
+from mesh.names import fold
 
 T = TypeVar("T")
 
@@ -27,6 +28,14 @@ _TOKEN_FIX: Final = (
 )
 _UNKNOWN_TOKEN: Final = "ACL not found"
 _PERMISSION: Final = re.compile(r"lacks permission '([\w:-]+)'")
+
+
+class _Named(msgspec.Struct, rename="pascal", frozen=True):
+    name: str
+
+
+class _Link(msgspec.Struct, rename="pascal", frozen=True):
+    service: _Named
 
 
 class Queries:
@@ -83,6 +92,13 @@ class Queries:
     def failing_hop(self, caller: str, service: str) -> FailingHop | None:
         """Return the hop at which a call to another cluster fails, if one is known."""
         return ask_failing_hop(self._api, caller, service)
+
+    def terminating_gateways(self, service: str) -> list[str]:
+        """Return the names of the terminating gateways that link a service."""
+        entries = self.optional("/v1/config/terminating-gateway", tuple[_Named, ...]) or ()
+        paths = {one.name: f"/v1/catalog/gateway-services/{segment(one.name)}" for one in entries}
+        links = ((name, one) for name, path in paths.items() for one in self.optional(path, tuple[_Link, ...]) or ())
+        return [name for name, one in links if fold(one.service.name) == fold(service)]
 
     def is_partial(self, path: str) -> bool:
         """Return whether ACLs filtered the cached response for the API path `path`."""

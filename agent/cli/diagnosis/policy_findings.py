@@ -19,6 +19,7 @@ _LEVELS: Final[Mapping[str, Level]] = {
     "unknown-principal": "warning",
     "no-intention": "warning",
     "not-exported": "warning",
+    "jwt-skipped": "warning",
     "no-rules": "warning",
     "egress-denied": "failure",
     "egress-unauthenticated": "warning",

@@ -72,6 +72,7 @@ class Call(msgspec.Struct, rename="pascal", frozen=True):
 
 Sample = Callable[[Mapping[str, str]], Sequence[Call]]
 FindHop = Callable[[str, str], FailingHop | None]
+FindGateways = Callable[[str], Sequence[str]]
 
 
 def of_traffic(
@@ -80,13 +81,15 @@ def of_traffic(
     analysis: Sequence[Analyzed],
     sample: Sample,
     find_hop: FindHop = lambda *_: None,
+    find_gateways: FindGateways = lambda _: (),
 ) -> Iterator[Finding]:
     """Report the services whose calls fail or are denied, and name the cause where it is known.
 
     `analysis` is the response of /v1/resources/analysis. `sample` returns live calls that match a tap filter.
-    `find_hop` returns the hop that fails between a caller and a service in another cluster.
+    `find_hop` returns the hop that fails between a caller and a service in another cluster. `find_gateways`
+    returns the terminating gateways of a service.
     """
-    found = [*_of_failing(traffic, overview, analysis, sample, find_hop), *_of_denied(traffic)]
+    found = [*_of_failing(traffic, overview, analysis, sample, find_hop, find_gateways), *_of_denied(traffic)]
     yield from found
     if traffic.missing:
         yield Finding("services", "traffic", "unknown", f"no traffic metrics from {some_names(traffic.missing)}")
@@ -96,7 +99,12 @@ def of_traffic(
 
 
 def _of_failing(
-    traffic: Traffic, overview: Overview, analysis: Sequence[Analyzed], sample: Sample, find_hop: FindHop
+    traffic: Traffic,
+    overview: Overview,
+    analysis: Sequence[Analyzed],
+    sample: Sample,
+    find_hop: FindHop,
+    find_gateways: FindGateways,
 ) -> Iterator[Finding]:
     known = {fold(one.name): one for one in overview.services}
     # Other findings have the cause for these.
@@ -133,7 +141,7 @@ def _of_failing(
             yield Finding("services", name, level, text, fix)
             continue
         cause, fix = (
-            _configured_cause(name, callers, known, analysis, calls)
+            _configured_cause(name, callers, known, analysis, calls, find_gateways)
             or _counted_cause(name, edges[key], failed)
             or _live_cause(name, callers[0], calls, tap)
         )
@@ -141,11 +149,21 @@ def _of_failing(
 
 
 def _configured_cause(
-    name: str, callers: Sequence[str], known: Mapping[str, Service], analysis: Sequence[Analyzed], calls: Sequence[Call]
+    name: str,
+    callers: Sequence[str],
+    known: Mapping[str, Service],
+    analysis: Sequence[Analyzed],
+    calls: Sequence[Call],
+    find_gateways: FindGateways,
 ) -> tuple[str, str] | None:
     """Return the cause and the fix if the catalog or the routing rules leave a service's calls without an endpoint."""
     service = known.get(fold(name))
     empty = next((one for one in analysis if one.code == "no-instance" and fold(one.subject) == fold(name)), None)
+    if (service is None or not service.in_mesh) and (gateways := find_gateways(name)):
+        if any((one := known.get(fold(gateway))) and one.critical < one.instances for gateway in gateways):
+            return None
+        fix = f"start it with `mesh gateway {gateways[0]}`, or correct what its health check reports"
+        return f"its terminating gateway {some_names(gateways)} has no healthy instance", fix
     # Some services are called without a sidecar, such as those of Kubernetes that are outside the mesh.
     if service is not None and not service.in_mesh and not any(one.endpoint for one in calls):
         fix = f"register {name} with `connect {{ sidecar_service {{}} }}`"

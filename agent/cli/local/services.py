@@ -1,12 +1,11 @@
 """`mesh services register|deregister`."""
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoGroup, Pair, api_flags
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.service_mesh.exports import export, exported_services, imported_services
@@ -82,16 +81,9 @@ def register(
             }
         )
     for definition in definitions:
-        response = api.call("PUT", "/v1/agent/service/register", body=definition)
-        for notice in notices_in(response.headers.get("Warning", "")):
-            click.echo(f"Note: {notice}", err=True)
+        print_warnings(api.call("PUT", "/v1/agent/service/register", body=definition))
         click.echo(f"Registered service: {_field(definition, 'name')}")
     tell_unknown(api, (name for definition in definitions for name in _upstreams(definition)))
-
-
-def notices_in(warnings: str) -> list[str]:
-    """Return the agent's notices in the joined `Warning` headers. A proxy may have added warnings of its own."""
-    return [re.sub(r"\\(.)", r"\1", text) for text in re.findall(r'299 - "((?:[^"\\]|\\.)*)"', warnings)]
 
 
 def _upstreams(value: Json) -> Iterator[str]:

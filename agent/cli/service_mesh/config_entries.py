@@ -4,7 +4,7 @@ from typing import cast
 
 import click
 
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.local_writes import note_local_write
@@ -58,11 +58,13 @@ def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
     api = connect()
     body, entry = _entry(api, file)
     kind, name = entry.kind, entry.name
-    if api.put("/v1/config", {"cas": modify_index} if cas else None, body=body) is not True:
+    response = api.call("PUT", "/v1/config", {"cas": modify_index} if cas else None, body=body)
+    if response.json() is not True:
         api.fail(f"did not write {kind}/{name}: {_moved_on(kind, name, modify_index)}")
     click.echo(f"Config entry written: {kind}/{name}")
     note_local_write(api)
     if kind == SERVICE_INTENTIONS:
+        print_warnings(response)  # they depend on the catalog; `_entry` has printed those of other kinds
         tell_unknown(api, (name, *(rule.source for rule in intentions_of(entry))))
 
 

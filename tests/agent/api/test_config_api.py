@@ -452,3 +452,14 @@ async def test_a_setting_without_effect_is_reported_in_a_header_the_log_and_the_
     subjects = {one["Subject"] for one in found if one["Code"] == "no-effect"}
     assert subjects == {"proxy-defaults global", "rate-limit global", "DestinationRule default/api"}
     assert "warning" not in (await api.put("/v1/config", {**body, "Config": {"protocol": "http"}})).headers
+
+
+async def test_a_catalog_registration_and_an_intention_report_their_notices_in_a_header(api):
+    proxy = {"DestinationServiceName": "api", "LocalServicePort": 80, "Config": {"protocl": "http"}}
+    sidecar = {"Kind": "connect-proxy", "Service": "api-proxy", "Port": 21000, "Proxy": proxy}
+    response = await api.put("/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1", "Service": sidecar})
+    assert "did you mean protocol?" in response.headers["warning"]
+    await api.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
+    permission = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-request-id", "Exact": "a"}]}}
+    entry = {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Permissions": [permission]}]}
+    assert "where Envoy runs the proxy of api" in (await api.put("/v1/config", entry)).headers["warning"]

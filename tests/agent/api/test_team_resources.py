@@ -3,7 +3,6 @@
 import json
 from contextlib import suppress
 
-import httpx
 import pytest
 import trio
 
@@ -21,7 +20,6 @@ from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.query import ListConfigEntries, ReadOptions
 from tests.support.agents.clusters import world
 from tests.support.gateways.gateway_api import gateway, listener, namespace, read, resource, route, to
-from tests.support.host.deadlines import DEADLINE_S
 from tests.support.resources.egress_manifests import (
     destination_rule,
     hostname,
@@ -31,6 +29,7 @@ from tests.support.resources.egress_manifests import (
     virtual_service,
 )
 from tests.support.state.acl_states import rights, rules
+from tests.support.state.described_responses import client_of
 
 RULES = {
     "operator": "mesh:write:* service:read:*",
@@ -76,8 +75,7 @@ async def send(server, nursery):
     api = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), runtime)
     await api.listen()
     nursery.start_soon(api.run)
-    url = f"http://127.0.0.1:{api.addresses[0][1]}"
-    async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=DEADLINE_S) as http:
+    async with client_of(api, routes) as http:
 
         async def send(who, *manifests, method="PUT", path="/v1/resources"):
             content = "\n---\n".join(map(json.dumps, manifests))
@@ -189,7 +187,9 @@ async def test_a_resource_that_reaches_further_is_denied_also_in_a_dry_run(send)
 async def test_a_team_neither_sees_nor_replaces_nor_deletes_the_resource_of_another(send):
     await applied(send, "billing", of_service("billing"))
     await applied(send, "shop", of_service("shop"))
-    assert [one["Name"] for one in (await send("shop", method="GET")).json()] == ["shop"]
+    listed = await send("shop", method="GET")
+    assert [one["Name"] for one in listed.json()] == ["shop"]
+    assert listed.headers["X-Consul-Results-Filtered-By-ACLs"] == "true"
     await denial(send, "shop", of_service("shop") | {"metadata": {"name": "billing"}})
     await denial(send, "shop", of_service("billing"), method="DELETE")
     for method in ("GET", "DELETE"):

@@ -80,12 +80,14 @@ def edge(source: str, destination: str, failed: int = 0, denied: int = 0) -> Edg
     return EdgeRow(source=source, destination=destination, requests=100, failed=failed, denied=denied)
 
 
-def diagnosed(*edges, outbound=(), inbound=(), analysis=(), silent=()) -> list[Finding]:
+def diagnosed(*edges, outbound=(), inbound=(), analysis=(), silent=(), gateways=()) -> list[Finding]:
     services = [Service(name, 0, 1, "") for name in ("api", "db", "web")]
     overview = Overview((*services, Service("ill", 1, 1, "why"), Service("plain", 0, 1, "", in_mesh=False)))
     calls = {"outbound": outbound, "inbound": inbound}
     traffic = Traffic(60, (), edges, (), silent)
-    found = of_traffic(traffic, overview, analysis, lambda wanted: calls[wanted["direction"]])
+    found = of_traffic(
+        traffic, overview, analysis, lambda wanted: calls[wanted["direction"]], find_gateways=lambda _: gateways
+    )
     return [one for one in found if one.level != "well"]
 
 
@@ -94,6 +96,9 @@ def diagnosed(*edges, outbound=(), inbound=(), analysis=(), silent=()) -> list[F
     [
         ("apu", {}, "no service named apu is registered (did you mean api?)", "registration of web"),
         ("plain", {}, "has no sidecar", "sidecar_service"),
+        ("plain", {"gateways": ["ill", "gone"]}, "gateway ill, gone has no healthy instance", "mesh gateway ill"),
+        ("plain", {"gateways": ["ill", "db"]}, "(from web)", "mesh tap"),
+        ("destination", {"gateways": ["db"]}, "(from web)", "mesh tap"),
         ("db.example", {}, "100 of 100 calls failed in the last 60 s (from web)", "mesh tap"),
         ("api", {"analysis": [Analyzed("no-instance", "api", "v2 is empty", "add one")]}, "v2 is empty", "add one"),
         ("api", {"outbound": [Call("outbound", 504, "URX,UT")]}, "time out", "mesh explain -from web -to api"),

@@ -1,6 +1,7 @@
 """Resources and intentions that do not take effect as written are reported."""
 
 import pytest
+from msgspec.structs import replace
 
 from agent.analysis.policy_findings import PolicyChecks
 from agent.definitions.resources import read_resources
@@ -8,7 +9,7 @@ from agent.gossip.security_tags import INTENTIONS_TAG
 from agent.gossip.servers import VERSION_TAG
 from agent.sidecars.chain_check import check_apply
 from mesh.errors import Refused
-from mesh.model.catalog import Node, Proxy, Service
+from mesh.model.catalog import Node, Proxy, Service, ServicePort
 from mesh.model.command import EntriesApply, FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
@@ -267,3 +268,41 @@ async def test_a_stored_service_entry_that_now_needs_mtls_is_reported_until_it_i
     spec["resolution"] = "STATIC"
     assert "called with mTLS" in (await findings(await cluster(stored("ServiceEntry", spec))))["changed-meaning"]
     assert await findings(await cluster(applied("ServiceEntry", spec))) == {}
+
+
+WEB, NAMED_TCP = ServicePort("http", 81, service_port=81), ServicePort("tcp", 8080, default=True, service_port=80)
+
+
+@pytest.mark.parametrize(
+    ("ports", "selected", "codes"),
+    [
+        ((NAMED_TCP,), {}, ["jwt-skipped"]),
+        ((NAMED_TCP, WEB), API, ["jwt-skipped"]),
+        ((NAMED_TCP,), API, ["needs-http"]),
+        ((replace(NAMED_TCP, protocol="tcp"), WEB), API, []),
+        ((replace(NAMED_TCP, name="mysql"),), {}, []),
+    ],
+)
+async def test_a_port_that_is_exempt_from_jwts_only_by_its_name_is_reported(ports, selected, codes):
+    backend = await cluster(applied("RequestAuthentication", selected | JWT_RULES))
+    proxy = Proxy("api", local_service_port=8080, local_service_ports=ports)
+    sidecar = Service("api-proxy", "api-proxy", kind="connect-proxy", port=21000, proxy=proxy)
+    await backend.apply(Register(Node("n1", "10.0.0.1"), service=sidecar))
+    assert list(await findings(backend)) == codes
+
+
+@pytest.mark.parametrize(
+    ("entry", "text"),
+    [
+        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_3"}}}), "Connect-native legacy"),
+        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_2"}}}), ""),
+        (ConfigEntry("service-defaults", "api", {"MaxRequestHeadersKB": 8}), "upgrade n1. Requests with more than 8"),
+        (ConfigEntry("service-defaults", "api", {"MaxRequestHeadersKB": 96}), ""),
+    ],
+)
+async def test_a_limit_that_an_upgrade_puts_into_effect_is_reported_until_then(entry, text):
+    backend = await cluster(entry)
+    await backend.apply(Register(Node("n2", "10.0.0.2"), service=Service("legacy", "legacy", connect_native=True)))
+    found = await findings(backend, tags=CURRENT | {VERSION_TAG: "0.3.0"})
+    assert [(code, text in one) for code, one in found.items()] == ([("changed-meaning", True)] if text else [])
+    assert await findings(backend, tags=CURRENT | {VERSION_TAG: "0.4.0"}) == {}
