@@ -1,6 +1,7 @@
 """The state that all xDS streams of one proxy share: its encoded resources, and the status that operators see."""
 
 import logging
+import time
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -76,7 +77,7 @@ class ServedProxy:
         async with self._rendering:
             if source is not self._source:
                 sidecar, former = source.sidecar, self._resources
-                record = self._records.update(sidecar)
+                record = self._records.update(sidecar, time.time())
                 options = options_for(source.proxy, source.settings, source.service_defaults)
                 age_s = mtls_age_max_s(sidecar.certificate_chain_pem)
                 options = replace(options, log_key=record.log_key, revocations=record.revocations, mtls_age_max_s=age_s)

@@ -5,7 +5,9 @@ They are stored on disk, because Envoy would drain its connections if they chang
 
 import hashlib
 import logging
+import math
 import secrets
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -13,6 +15,8 @@ from msgspec.structs import replace
 
 from agent.system.files import replace_file
 from mesh.authz.withdrawal import Access, withdraws
+from mesh.ca.key_pairs import first_certificate, validity_s
+from mesh.ca.svid import is_issued_by
 from mesh.envoy.gateway import chain_name
 from mesh.proxy.sidecar_config import SidecarConfig
 
@@ -22,7 +26,8 @@ _LOG = logging.getLogger("mesh.xds")
 class ProxyRecord(msgspec.Struct, frozen=True):
     """The fields of `Options` with the same names, and the rules that Envoy last received for each port or chain.
 
-    `token_hash` identifies the ACL token of the last stream that was authorized.
+    `token_hash` identifies the ACL token of the last stream that was authorized. `roots` has the hash of each trusted
+    CA root, with the time by which its leaf certificates have expired, or None if it may still sign.
     """
 
     proxy_id: str
@@ -30,6 +35,7 @@ class ProxyRecord(msgspec.Struct, frozen=True):
     revocations: dict[str, int] = {}
     access: dict[str, Access] = {}
     token_hash: bytes = b""
+    roots: dict[str, float | None] = {}
 
 
 class ProxyRecords:
@@ -66,8 +72,11 @@ class ProxyRecords:
             self._keep(record := replace(former, token_hash=_digest(token)))
             self._store(proxy_id, msgspec.json.encode(record))
 
-    def update(self, sidecar: SidecarConfig) -> ProxyRecord:
-        """Return the record for a proxy's next configuration, counting each port from which it withdraws access."""
+    def update(self, sidecar: SidecarConfig, now_s: float = 0.0) -> ProxyRecord:
+        """Return the record for a proxy's next configuration, counting each port from which it withdraws access.
+
+        A root that is removed while its leaves may be valid at the Unix time `now_s` withdraws access from all mTLS.
+        """
         former = self._records.get(sidecar.proxy_id)
         ports = () if sidecar.inbound is None else sidecar.inbound.ports
         access = {port.port_name: Access(port.intentions, port.default_allow, port.audit) for port in ports}
@@ -76,17 +85,27 @@ class ProxyRecords:
             for listener in sidecar.gateway
             for one in listener.chains
         }
+        known = {} if former is None else former.roots
+        roots = {
+            name: end_s and (known.get(name) or end_s)
+            for name, end_s in _roots(sidecar.certificate_chain_pem, sidecar.trust_roots_pem)
+        }
         if former is None:
-            record = ProxyRecord(sidecar.proxy_id, secrets.token_hex(16), {}, access)
-        elif former.access == access:
+            record = ProxyRecord(sidecar.proxy_id, secrets.token_hex(16), {}, access, roots=roots)
+        elif (former.access, known) == (access, roots):
             return former
         else:
+            is_retired = any(now_s < (known[name] or math.inf) for name in known.keys() - roots.keys())
+            chains = (
+                chain_name(listener, one) for listener in sidecar.gateway for one in listener.chains if one.mesh_tls
+            )
+            distrusted = {*(port.port_name for port in ports), *chains} if is_retired else set()
             revocations = {
-                name: former.revocations.get(name, 0) + withdraws(former.access[name], now)
+                name: former.revocations.get(name, 0) + (name in distrusted or withdraws(former.access[name], now))
                 for name, now in access.items()
                 if name in former.access
             }
-            record = replace(former, revocations=revocations, access=access)
+            record = replace(former, revocations=revocations, access=access, roots=roots)
         self._keep(record)
         self._store(record.proxy_id, msgspec.json.encode(record))
         return record
@@ -114,6 +133,15 @@ class ProxyRecords:
                 replace_file(path, data, durable=False)  # no connection survives a power failure
         except OSError as error:
             _LOG.warning("cannot update %s; Envoy may drain its connections when the agent restarts: %s", path, error)
+
+
+@lru_cache(maxsize=1024)  # a configuration changes far more often than its certificates
+def _roots(chain_pem: str, roots_pem: tuple[str, ...]) -> tuple[tuple[str, float | None], ...]:
+    """Return each root's hash. If another root signed the proxy's leaf, this one's leaves expire before that leaf."""
+    leaf = first_certificate(chain_pem) if chain_pem else None
+    signs = {_digest(one).hex(): leaf is not None and is_issued_by(leaf, first_certificate(one)) for one in roots_pem}
+    end_s = validity_s(chain_pem)[1] if any(signs.values()) else None
+    return tuple((name, None if is_signer else end_s) for name, is_signer in signs.items())
 
 
 def _digest(text: str) -> bytes:
