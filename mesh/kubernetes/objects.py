@@ -130,10 +130,14 @@ class Pod(Object, frozen=True, kw_only=True):
         return self.status.phase in ("Succeeded", "Failed")
 
     @property
+    def is_serving(self) -> bool:
+        """True if the pod has the condition Ready, which it can keep while it terminates."""
+        return any(one.type == "Ready" and one.status == "True" for one in self.status.conditions)
+
+    @property
     def is_ready(self) -> bool:
         """True if the pod is ready and not terminating."""
-        is_ready = any(one.type == "Ready" and one.status == "True" for one in self.status.conditions)
-        return is_ready and self.metadata.deletion_timestamp is None
+        return self.is_serving and self.metadata.deletion_timestamp is None
 
 
 class ServicePort(Part, frozen=True, kw_only=True):

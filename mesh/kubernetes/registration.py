@@ -21,6 +21,7 @@ class Instance(msgspec.Struct, frozen=True):
     body: dict[str, object]
     token: str
     is_ready: bool
+    is_last_resort: bool = False
 
     def __repr__(self) -> str:
         return f"Instance({self.service_id!r})"
@@ -54,7 +55,7 @@ def instances_of(enrollment: Enrollment, address: str, *, is_remote: bool) -> It
         else:
             sidecar = _sidecar(workload, service, service_id, address, is_remote=is_remote)
             body |= {"Ports": _ports(service), "Connect": {"SidecarService": sidecar}}
-        yield Instance(service_id, workload.uid, body, enrollment.token, service.is_ready)
+        yield Instance(service_id, workload.uid, body, enrollment.token, service.is_ready, service.is_last_resort)
 
 
 def _ports(service: WorkloadService) -> list[dict[str, object]]:

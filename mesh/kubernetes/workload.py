@@ -48,6 +48,7 @@ class WorkloadService(msgspec.Struct, frozen=True, omit_defaults=True):
     ports: tuple[WorkloadPort, ...] = ()
     cluster_ips: tuple[str, ...] = ()
     is_ready: bool = False
+    is_last_resort: bool = False  # the pod is terminating, and still serves
 
 
 class WorkloadGateway(msgspec.Struct, frozen=True, omit_defaults=True):

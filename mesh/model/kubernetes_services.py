@@ -3,11 +3,14 @@
 from typing import Final
 
 from mesh.model.catalog import Service
+from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.names import fold, split_qualified_name
 
 DECLARING_KIND: Final = "service-traffic"
+# The output of the critical readiness check of a pod that can be a last resort. Older callers just avoid the pod.
+STILL_SERVING: Final = "The pod is terminating, and gets calls only while no other instance is healthy"
 
 
 def is_unmeshed(instance: Service) -> bool:
@@ -18,6 +21,12 @@ def is_unmeshed(instance: Service) -> bool:
     """
     is_plain = not instance.kind and not instance.connect_native and SERVICE_ACCOUNT_KEY not in instance.meta
     return is_plain and instance.meta.get("external-source") == "kubernetes" and NAMESPACE_KEY in instance.meta
+
+
+def is_still_serving(row: ServiceHealth) -> bool:
+    """Return whether an instance is critical only because its pod is terminating. An alias check quotes the output."""
+    outputs = [check.output for check in row.checks if check.status == "critical"]
+    return bool(outputs) and all(one.endswith(STILL_SERVING) for one in outputs)
 
 
 def is_declaration(entry: ConfigEntry) -> bool:

@@ -11,7 +11,7 @@ from mesh.model.catalog import TERMINATING_KIND, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label, upstream_label
-from mesh.model.kubernetes_services import is_unmeshed
+from mesh.model.kubernetes_services import is_still_serving, is_unmeshed
 from mesh.names import fold, service_spiffe_id
 from mesh.prepared_queries import selected_by
 from mesh.proxy.server_names import is_server_name
@@ -296,7 +296,7 @@ class UpstreamRender:
     ) -> tuple[EndpointConfig, ...]:
         """Return the endpoints of a target. Catalog rows are untrusted, so an invalid row is skipped on its own."""
         found: dict[str, EndpointConfig] = {}
-        strange = 0
+        strange, terminating = 0, list[str]()
         for priority, (instances, remote) in enumerate(zip(target.instances, groups, strict=True)):
             if remote is not None:
                 rows = [row for row in self.selected(instances) if port.is_on(row.service)]
@@ -319,6 +319,10 @@ class UpstreamRender:
                     sni = service_server_name(instances.service, self._here.datacenter, self._here.trust_domain)
                     endpoint = replace(endpoint, id=f"{endpoint.id}/{instances.service}", server_name=sni)
                 found.setdefault(endpoint.id, replace(endpoint, spiffe_id=identity) if identity else endpoint)
+                if not endpoint.healthy and is_still_serving(row):
+                    terminating.append(endpoint.id)
+        if terminating and not any(one.healthy for one in found.values()):  # as kube-proxy does
+            found |= {key: replace(found[key], healthy=True) for key in terminating}
         if strange:
             self._warnings.append(
                 f"upstream {self._name}: {strange} instances are skipped because they have no IP address or no valid "

@@ -14,6 +14,7 @@ import trio
 from agent.kubernetes.agent_client import AgentClient, AgentError
 from mesh.errors import MeshError
 from mesh.kubernetes.registration import Instance, readiness_check_id
+from mesh.model.kubernetes_services import STILL_SERVING
 
 _LOG = logging.getLogger("mesh.kubernetes")
 
@@ -142,7 +143,7 @@ class Registrar:
         if now >= progress.unserved_since + UNSERVED_S:
             return "critical", f"The pod's proxy does not serve: {obstacle}"
         if not instance.is_ready:
-            return _NOT_READY
+            return ("critical", STILL_SERVING) if instance.is_last_resort and not obstacle else _NOT_READY
         return None if obstacle else _READY
 
     async def _take(self, steps: Iterable[tuple[str, _Step]]) -> None:

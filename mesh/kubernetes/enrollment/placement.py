@@ -192,6 +192,7 @@ def _services(
             ports=ports[service.metadata.name],
             cluster_ips=() if service.is_headless else service.spec.cluster_ips,
             is_ready=service.spec.publish_not_ready_addresses or pod.is_ready,
+            is_last_resort=pod.is_serving and not pod.is_ready,
         )
     return [found[name] for name in sorted(found, key=lambda name: name != first)]
 

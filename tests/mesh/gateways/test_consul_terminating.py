@@ -135,7 +135,7 @@ def test_only_the_allowed_addresses_of_instances_and_destinations_are_called():
     allowed = ["192.0.2.0/24:5432", "[2001:db8::/32]:5432", "198.51.100.7", "*.db.example", "other.example:80"]
     called = ["192.0.2.9", "2001:db8::1", "198.51.100.7", "eu.db.example"]
     addresses = [*called, "192.0.3.9", "db.example", "other.example", "192.0.2.9.nip.example"]
-    rows = [ServiceHealth(NODE, Service(one, "db", address=one, port=5432), ()) for one in addresses]
+    rows = [ServiceHealth(NODE, Service("db", one, address=one, port=5432), ()) for one in addresses]
     destination = {"Kind": "service-defaults", "Name": "db", "Destination": {"Addresses": addresses, "Port": 5432}}
     for link in (rendered(rows, AllowedAddresses=allowed), rendered([], destination, AllowedAddresses=allowed)):
         targets = (target for chain in link.chains for target in chain.targets)

@@ -162,6 +162,12 @@ def test_readiness(subject, readiness):
     assert [one.is_ready for one in placement.workload.services] == readiness
 
 
+def test_a_pod_is_a_last_resort_while_it_terminates_and_is_still_ready():
+    deleted = {"metadata": {"deletionTimestamp": "2001-01-01T00:00:00Z"}}
+    pods = pod(), pod(**deleted), pod(**deleted, status={"phase": "Running"})
+    assert [placed(one, service("api")).workload.services[0].is_last_resort for one in pods] == [False, True, False]
+
+
 def test_probe_ports_are_those_that_kubelet_calls_at_the_pod():
     app = {
         "ports": [{"name": "health", "containerPort": 9002}],
