@@ -61,4 +61,6 @@ def rounds(seed: int) -> Iterator[Round]:
         rng.shuffle(scenarios)
         for steps in scenarios:
             background = (_server_fault(rng),) if len(steps) == 1 and rng.random() < 0.6 else ()
-            yield Round((*background, *steps), rng.randint(5, 15))
+            hold_s = rng.randint(5, 15)
+            # A restore is over when it returns, so the time to agree starts then.
+            yield Round((*background, *steps), 0 if steps[0].fault == "restore" else hold_s)
