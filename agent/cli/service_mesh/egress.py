@@ -7,11 +7,10 @@ import click
 from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
-from mesh.resources.istio.egress_proposal import proposed_rules
+from mesh.resources.istio.egress_proposal import is_replaceable, proposed_rules
 from mesh.signals.egress import EgressKey, is_host_name
 
 _COLUMNS = ("Service", "Namespace", "Host", "Port", "Protocol", "Outcome", "Connections", "LastAt")
-_PROPOSED = {"workloadSelector", "outboundTrafficPolicy"}  # a Sidecar with other fields must not be overridden
 _NOTHING_SEEN = "no connections to external hosts were seen; only transparent proxies report them, every 10 s"
 
 
@@ -59,7 +58,7 @@ def _suggest(api: Api, rows: list[dict[str, Any]], wildcards: list[str]) -> None
         api.fail(_NOTHING_SEEN)
     sidecars = cast(list[dict[str, Any]], api.get("/v1/resources", {"kind": "Sidecar"}))
     scoped = {
-        one["Namespace"] for one in sidecars if (yaml.safe_load(one["Source"]).get("spec") or {}).keys() - _PROPOSED
+        one["Namespace"] for one in sidecars if not is_replaceable(yaml.safe_load(one["Source"]).get("spec") or {})
     }
     for namespace in sorted(scoped):
         click.echo(f"Note: {namespace} has a Sidecar; set outboundTrafficPolicy to REGISTRY_ONLY there", err=True)

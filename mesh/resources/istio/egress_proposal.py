@@ -1,16 +1,18 @@
 """The resources that allow each caller exactly the external hosts that it was seen to use."""
 
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from mesh.names import fold
 from mesh.resources.names import ROOT_NAMESPACE
 from mesh.signals.egress import EgressKey, is_host_name
+from mesh.traffic.fields import LenientTable
 
 Manifest = dict[str, object]
 
 _API_VERSION = "networking.istio.io/v1"
 _NAME_CHARS_MAX = 253
+_PORT_NAMESPACE = "egress-port-"  # and a number: the namespace of the entries for a port that only some callers use
 
 
 def proposed_rules(
@@ -28,18 +30,53 @@ def proposed_rules(
         if _call(key) not in denied:
             by_host.setdefault(_entry_host(key, wildcards), []).append(key)
     listed = {_call(key) for key in keys if key.outcome == "listed"}
+    hidden: dict[tuple[str, str], list[str]] = {}  # the `egress.hosts` that exclude other callers' ports, by caller
     for host, used in sorted(by_host.items()):
+        # Only a caller's Sidecar can hide a port. It would hide all hosts under a wildcard.
+        is_limited = not host.startswith("*.") and {ROOT_NAMESPACE, *(key.namespace for key in used)}.isdisjoint(scoped)
+        unshared = _unshared_ports(used) if is_limited else {}
+        for port, other in ((port, other) for port, others in unshared.items() for other in others):
+            hidden.setdefault(other, []).append(f"~{_PORT_NAMESPACE}{port}/{host}")
         if listed.issuperset(map(_call, used)):
             continue
         # The listed calls are included, because these resources replace those of an earlier suggestion.
-        yield _service_entry(host, used)
+        yield from _service_entries(host, used, unshared)
         if not host.startswith("*."):
             yield _intentions(host, used, {"Name": "*", "Action": "deny"})
     yield from _exemptions(by_host)
     for caller, namespace in dict.fromkeys((key.caller, key.namespace) for key in keys):
         if namespace not in scoped and ROOT_NAMESPACE not in scoped:
-            spec = {"workloadSelector": {"labels": {"app": caller}}, "outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}
+            spec: Manifest = {"workloadSelector": {"labels": {"app": caller}}}
+            if excluded := hidden.get((caller, namespace)):
+                spec["egress"] = [{"hosts": ["*/*", *excluded]}]
+            spec["outboundTrafficPolicy"] = {"mode": "REGISTRY_ONLY"}
             yield _manifest("Sidecar", f"{caller}-egress", spec, namespace)
+
+
+def is_replaceable(sidecar: Mapping[str, object]) -> bool:
+    """Return whether the spec of a Sidecar has only what a proposal sets."""
+    hosts = [host for one in LenientTable(sidecar).tables("egress") for host in one.texts("hosts")]
+    own = [host for host in hosts if not host.startswith(f"~{_PORT_NAMESPACE}")]
+    return own in ([], ["*/*"]) and sidecar.keys() <= {"workloadSelector", "outboundTrafficPolicy", "egress"}
+
+
+def _unshared_ports(used: list[EgressKey]) -> dict[int, set[tuple[str, str]]]:
+    """Return the ports of a host that some of its callers do not use, each with those callers and their namespaces."""
+    callers = {(key.caller, key.namespace) for key in used}
+    others = {port: set(callers) for port in sorted({key.port for key in used})}
+    for key in used:
+        others[key.port].discard((key.caller, key.namespace))
+    return {port: found for port, found in others.items() if found}
+
+
+def _service_entries(host: str, used: list[EgressKey], unshared: Collection[int]) -> Iterator[Manifest]:
+    name = f"egress-{host.replace('*', 'any')}"
+    shared = [key for key in used if key.port not in unshared]
+    # Even without a shared port, this entry must replace that of an earlier suggestion.
+    yield _manifest("ServiceEntry", name, _spec(host, shared) if shared else _spec(host, used) | {"exportTo": ["~"]})
+    for port in unshared:
+        spec = _spec(host, [key for key in used if key.port == port])
+        yield _manifest("ServiceEntry", name, spec, f"{_PORT_NAMESPACE}{port}")
 
 
 def _exemptions(by_host: dict[str, list[EgressKey]]) -> Iterator[Manifest]:
@@ -74,7 +111,7 @@ def _entry_host(key: EgressKey, wildcards: Collection[str]) -> str:
     return f"*.{domain}" if domain else key.host
 
 
-def _service_entry(host: str, used: list[EgressKey]) -> Manifest:
+def _spec(host: str, used: list[EgressKey]) -> Manifest:
     protocols: dict[int, str] = {}
     for key in used:  # a port with several protocols can only be relayed
         protocols[key.port] = key.protocol if protocols.get(key.port, key.protocol) == key.protocol else "tcp"
@@ -89,7 +126,7 @@ def _service_entry(host: str, used: list[EgressKey]) -> Manifest:
         {"number": port, "name": f"{protocol}-{port}", "protocol": protocol.upper()}
         for port, protocol in sorted(protocols.items())
     ]
-    return _manifest("ServiceEntry", f"egress-{host.replace('*', 'any')}", spec)
+    return spec
 
 
 def _manifest(kind: str, name: str, spec: object, namespace: str = "default") -> Manifest:

@@ -3,11 +3,17 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from agent.definitions.resources import read_resources
-from mesh.resources.istio.egress_proposal import proposed_rules
+from mesh.model.catalog import Proxy, Service
+from mesh.model.config_entry import RESOURCE
+from mesh.proxyconfig.external import egress_of
+from mesh.resources.istio.egress_proposal import is_replaceable, proposed_rules
 from mesh.signals.egress import ROWS_MAX, EgressHistory, EgressKey, EgressLog, EgressRow, is_host_name, server_name_in
 from mesh.signals.report import Signals, merged
+from mesh.state.validation import intentions_of
+from tests.support.resources.effective import effective
 
 
 def key(host, caller="shop", port=443, protocol="tls", outcome="unlisted", namespace="default"):
@@ -19,6 +25,16 @@ def proposal(*keys, **options):
     reading = read_resources({"": "\n---\n".join(map(json.dumps, manifests)).encode()})
     assert not reading.faults, [str(fault) for fault in reading.faults]
     return manifests
+
+
+def dialable(manifests, caller):
+    """Return the host or address, the port and the protocol of each entry that a caller's sidecar lets it use."""
+    reading = read_resources({"": "\n---\n".join(map(json.dumps, manifests)).encode()})
+    config = effective({one.entry.key: one.entry for one in reading.accepted})
+    rules = [rule for one in reading.accepted if one.entry.kind != RESOURCE for rule in intentions_of(one.entry)]
+    egress = egress_of(Service(caller, caller, proxy=Proxy(caller)), config, rules)
+    hosts = (one for one in egress.dialable(()) if egress.intention(one) is None)
+    return {(one.outside.address or one.name, one.outside.port, one.outside.protocol) for one in hosts}
 
 
 def specs(manifests, kind):
@@ -63,11 +79,11 @@ def test_each_host_is_allowed_only_for_its_callers():
         key("known.example", outcome="listed"),
         key("bad.example", outcome="denied"),
     )
-    entries = {one.get("addresses", one["hosts"])[0]: one["ports"] for one in specs(manifests, "ServiceEntry")}
-    assert {host: [port["name"] for port in ports] for host, ports in entries.items()} == {
-        "a.example": ["http-80", "tls-443"],
-        "192.0.2.1": ["tcp-5432"],
-        "2001:db8::": ["tcp-5432"],
+    assert dialable(manifests, "shop") == {("a.example", 443, "tls")}
+    assert dialable(manifests, "cart") == {
+        ("a.example", 80, "http"),
+        ("192.0.2.1", 5432, "tcp"),
+        ("2001:db8::", 5432, "tcp"),
     }
     sources = next(one["Sources"] for one in manifests if one.get("Name") == "a.example")
     assert {one["Name"]: one["Action"] for one in sources} == {"cart": "allow", "shop": "allow", "*": "deny"}
@@ -83,9 +99,20 @@ def test_a_later_suggestion_keeps_the_calls_that_an_earlier_one_allowed():
         key("since.example"),
         key("since.example", outcome="listed"),
     )
-    (entry,) = specs(manifests, "ServiceEntry")
-    assert [port["number"] for port in entry["ports"]] == [80, 443]
+    assert dialable(manifests, "shop") == {("a.example", 443, "tls")}
+    assert dialable(manifests, "cart") == {("a.example", 80, "http")}
     assert [one["Name"] for given in manifests for one in given.get("Sources", ())] == ["cart", "shop", "*"]
+
+
+def test_a_port_is_allowed_only_for_the_callers_that_use_it_also_in_a_later_suggestion():
+    calls = [key("git.example"), key("git.example", "ci"), key("git.example", "ci", 22, "tcp")]
+    first = proposal(*calls)
+    assert all(map(is_replaceable, specs(first, "Sidecar")))
+    assert not is_replaceable({"egress": [{"hosts": ["./*"]}]})
+    later = proposal(*(replace(one, outcome="listed") for one in calls))
+    assert specs(later, "Sidecar") == specs(first, "Sidecar")
+    assert {port for _, port, _ in dialable(first, "shop")} == {443}
+    assert {port for _, port, _ in dialable(first, "ci")} == {22, 443}
 
 
 def test_a_wildcard_replaces_only_subdomains():
