@@ -16,7 +16,7 @@ from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import remote_label
 from mesh.model.intention import WILDCARD, Intention
-from mesh.model.query import ReadOptions
+from mesh.model.query import ListIntentions, ReadOptions
 from mesh.model.remotes import Origin
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import VIA
@@ -59,6 +59,12 @@ class Intentions:
             return None
         proposed = (one for name in dict.fromkeys((fold(service), WILDCARD)) for one in self._proposed.get(name, ()))
         return (*proposed, *(one for one in stored if fold(one.destination) not in self._proposed))
+
+    async def all(self) -> tuple[Intention, ...] | None:
+        """Return all intentions, or None if ACLs hide some."""
+        stored = await self._backend.read(ListIntentions(), ReadOptions())
+        kept = (one for one in stored.value if fold(one.destination) not in self._proposed)
+        return None if stored.meta.is_less else (*kept, *(one for some in self._proposed.values() for one in some))
 
 
 def undisclosed(service: str) -> Admission:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -24,12 +25,12 @@ from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import normalize_path
-from mesh.model.catalog import Proxy, Service, Upstream
+from mesh.model.catalog import EDGE_KINDS, Proxy, Service, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import is_label_of, is_local, query_in, split_label, upstream_label
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
-from mesh.names import fold, qualified_name
+from mesh.names import ServiceRef, fold, qualified_name
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.proxy.target_report import EndpointReport, TargetReport, circuit_breaker_state
 from mesh.proxyconfig.endpoints import locality_of
@@ -114,6 +115,16 @@ class Destination(msgspec.Struct, frozen=True, rename="pascal"):
     request: ForwardedRequest | None = None
 
 
+class GatewayCall(NamedTuple):
+    """A request that a sidecar sends to a gateway. `caller` is None without mTLS, and `server_name` "" without TLS."""
+
+    gateway: str
+    port: int
+    server_name: str
+    head: RequestHead
+    caller: ServiceRef | None
+
+
 class Explanation(msgspec.Struct, frozen=True):
     """The route, destinations and authorization of a request."""
 
@@ -133,6 +144,7 @@ class Explanation(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()  # failed status conditions on the way through a gateway
     service: str = ""  # the label of the called service
     remote_paths: tuple[RemotePath, ...] = ()
+    gateway_calls: tuple[GatewayCall, ...] = ()  # `admission` lacks the decisions of these gateways
 
 
 async def explain(
@@ -175,7 +187,7 @@ async def explain(
         here = _surroundings(caller, config, calls, located, datacenter, default_allow=default_allow)
         facts = UpstreamFacts(chain, located.instances, located.registered)
         sources = ("a ServiceEntry", *map(str, config.service(host.label).sources))
-        return replace(_explain_external(asked, host, here, facts, calls), listeners=listeners, said_by=sources)
+        return replace(_explain_external(asked, caller, host, here, facts, calls), listeners=listeners, said_by=sources)
 
     is_http = is_http_like(called.protocol)
     choice = await computed(applied | new, partial(_choose_route, asked, caller, called))
@@ -192,6 +204,9 @@ async def explain(
     reports = await reports_of(choice, asked.caller, located, gather)
     destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, targets)
     direct = direct_admission(choice.shares, calls)
+    onward = tuple(_gateway_calls(choice, caller, located.registered, "" if is_http else asked.server_name))
+    if onward and not decided:
+        direct = direct or Admission(200, "the caller's proxy", "the caller's proxy sends it to a gateway")
     if not decided:  # no instance receives the request: report what the service's sidecars would decide
         head = choice.shares[0].head if choice.shares else asked.head
         row = next(iter(located.instances.get(asked.service, ())), None)
@@ -214,7 +229,19 @@ async def explain(
         caller.service,
         service=label,
         remote_paths=paths,
+        gateway_calls=onward,
     )
+
+
+def _gateway_calls(
+    choice: RouteChoice, caller: Caller, registered: Mapping[str, Sequence[ServiceHealth]], relayed_name: str
+) -> Iterator[GatewayCall]:
+    """Yield the calls to a route's targets that are gateways. `relayed_name` is the SNI of the application's TLS."""
+    for target, _percent, head in choice.shares:
+        if target.endpoints and any(row.service.kind in EDGE_KINDS for row in registered.get(target.service, ())):
+            own_name = (target.tls.server_name or target.service) if target.tls else relayed_name
+            name, identity = (own_name, None) if target.plain else (target.sni, caller.identity)
+            yield GatewayCall(target.service, target.endpoints[0].port, name, head, identity)
 
 
 async def _called_label(text: str, caller: Caller, located: Located, applied: Entries, datacenter: str) -> str:
@@ -341,7 +368,7 @@ def _choose_route(asked: ExplainedRequest, caller: Caller, called: CalledPort) -
 
 
 def _explain_external(
-    asked: ExplainedRequest, host: ExternalHost, here: Surroundings, facts: UpstreamFacts, calls: Calls
+    asked: ExplainedRequest, caller: Caller, host: ExternalHost, here: Surroundings, facts: UpstreamFacts, calls: Calls
 ) -> Explanation:
     """Explain a call to a ServiceEntry host, which the caller's own sidecar routes and authorizes."""
     assert here.egress is not None
@@ -352,6 +379,7 @@ def _explain_external(
         choice = sidecar.route_request(asked.head)
     else:
         choice = sidecar.route_connection(asked.server_name or host.name, asked.sent)
+    relayed_name = "" if is_http else asked.server_name or (host.name if host.outside.protocol == "tls" else "")
     admitted = host_admission(here.egress, host, listener, asked.head)
     routed = direct_admission(choice.shares, calls)
     if admitted.status == 200 and routed is not None and routed.status != 200:
@@ -377,6 +405,7 @@ def _explain_external(
         admitted,
         responses=choice.responses,
         caller=asked.caller,
+        gateway_calls=tuple(_gateway_calls(choice, caller, facts.registered, relayed_name)),
     )
 
 

@@ -68,6 +68,7 @@ class GatewayView:
         self, service: Service, rows: list[ServiceHealth], state: GatewayState, datacenter: str, remotes: Remotes
     ) -> None:
         self.rows = rows
+        self.intentions: tuple[Intention, ...] = ()  # for the listeners that mesh services call
         self.renderer = GatewayRenderer(datacenter, state.compiler)
         host = HostFacts(
             datacenter,
@@ -97,6 +98,7 @@ class GatewayView:
             lambda name: instances.get(name, ()),
             lambda _reference: _ANY_CREDENTIAL,
             registered=lambda name: registered.get(name, ()),
+            intentions=self.intentions,
         )
         self.rendered = self.renderer.render(facts)
 

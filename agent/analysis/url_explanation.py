@@ -1,15 +1,22 @@
 """The explanation of a request from outside the mesh, from its URL through a gateway to the instances."""
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from agent.analysis.admission import Admission, verified
-from agent.analysis.arrivals import Arrivals, Intentions, strictest
+from agent.analysis.arrivals import Arrivals, Intentions, strictest, undisclosed
 from agent.analysis.decision_text import decision_reason
-from agent.analysis.explanation import ExplainedRequest, Explanation, GatherTowards, destinations_of, reports_of
+from agent.analysis.explanation import (
+    ExplainedRequest,
+    Explanation,
+    GatewayCall,
+    GatherTowards,
+    destinations_of,
+    reports_of,
+)
 from agent.analysis.external_calls import calls_to, direct_admission
 from agent.analysis.findings import NAMES_MAX
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
@@ -53,10 +60,12 @@ async def explain_url(
     datacenter: str,
     default_allow: bool,
     gather: GatherTowards,
+    caller: ServiceRef | None = None,
 ) -> Explanation:
     """Explain a request for `asked.url`. `asked.caller` names the gateway, or is empty to find it from the URL.
 
-    `state` includes the proposed entries. Raise InvalidRequest if no gateway listens on the URL's port.
+    `state` includes the proposed entries. `caller` is the mesh service that sends the request with mTLS, if any. Raise
+    InvalidRequest if no gateway listens on the URL's port.
     """
     url = parse_url(asked.url)
     asked = replace(asked, path=url.target, headers=(*asked.headers, ("host", url.authority)))
@@ -66,8 +75,16 @@ async def explain_url(
     views = await computed(state.stored, partial(gateway_views, state, asked.caller, datacenter, located.remotes))
     find = partial(find_entry, views, url, asked.sent.authority.decode(), state)
     entry = await computed(state.stored, find)
+    intentions, is_hidden = Intentions(backend, proposed), False
+    if caller is not None:
+        readable = await intentions.all()
+        entry.view.intentions, is_hidden = readable or (), readable is None
+        entry.view.authorize((), default_allow=default_allow)
+        await computed(state.stored, partial(entry.view.render, {}, {}))
+        entry = await computed(state.stored, find)
     fetchable = await computed(state.applied, partial(key_sources, state.applied))
-    head, admission = await _enter(entry, url, asked, fetchable)
+    head, admission = await _enter(entry, url, asked, fetchable, caller)
+    admission = undisclosed("all services") if is_hidden else admission
     choice = _choose_route(entry, url, head) if admission.status == 200 else RouteChoice("", "")
     targets = entry.view.renderer.needs(
         state.config, entry.view.facts.service, remotes=located.remotes.clusters
@@ -75,7 +92,7 @@ async def explain_url(
     chosen = {without_port(share.target.name) for share in choice.shares}
     by_name = {shown(name): one for name, one in targets.items() if shown(name) in chosen}
     resolved = by_name.values()
-    labels, intentions = [name for one in resolved for name in one.services], Intentions(backend, proposed)
+    labels = [name for one in resolved for name in one.services]
     services = list(filter(is_local, labels))
     await located.read(services)
     await remote.read(labels)
@@ -123,13 +140,44 @@ async def explain_url(
     )
 
 
+async def with_gateways(found: Explanation, explain_at: Callable[..., Awaitable[Explanation]]) -> Explanation:
+    """Add the routes and decisions of the gateways to which a sidecar sends the request.
+
+    `explain_at` is `explain_url` with all arguments except `asked` and `caller`.
+    """
+    for call in found.gateway_calls[:NAMES_MAX]:
+        if found.admission.status != 200:
+            break
+        try:
+            there = await explain_at(asked=_request_of(call), caller=call.caller)
+        except InvalidRequest as error:
+            return replace(found, admission=_rejected(503, str(error)))
+        decision, place = there.admission, f"at the gateway {call.gateway}"
+        found = replace(
+            found,
+            extras=(*found.extras, *([f"then {place}: {there.action}"] if there.action else ())),
+            admission=Admission(decision.status, f"{decision.by} ({place})", f"{place}, {decision.reason}"),
+            problems=(*found.problems, *there.problems),
+        )
+    return found
+
+
+def _request_of(call: GatewayCall) -> ExplainedRequest:
+    head = call.head
+    pairs = ((b"host", head.authority), *head.headers)
+    headers = tuple((name.decode(), value.decode(errors="replace")) for name, value in pairs)
+    origin = f"https://{call.server_name}" if call.server_name else f"http://{call.gateway}"
+    url = f"{origin}:{call.port}{head.target.decode(errors='replace')}"
+    return ExplainedRequest(call.gateway, "", head.method.decode(), headers=headers, url=url)
+
+
 def _render(chain: Chain, located: Located, here: Surroundings) -> tuple[ChainTarget, UpstreamRender]:
     facts = UpstreamFacts(chain, located.instances, located.registered)
     return chain.target, UpstreamRender(Upstream(chain.service), facts, chain, here, [])
 
 
 async def _enter(
-    entry: Entry, url: Url, asked: ExplainedRequest, fetchable: Container[KeySource]
+    entry: Entry, url: Url, asked: ExplainedRequest, fetchable: Container[KeySource], caller: ServiceRef | None
 ) -> tuple[RequestHead, Admission]:
     """Return the request as the gateway's routes see it, and the gateway's own decision."""
     head, chain, listener = asked.sent, entry.chain, entry.listener
@@ -137,6 +185,11 @@ async def _enter(
         return head, _rejected(403, f"no listener on port {listener.port} serves the name {url.host}")
     if entry.members[0].is_closed:
         return head, _rejected(403, f"the TLS handshake fails, because {entry.members[0].label} is not served")
+    if chain.mesh_tls != (caller is not None):
+        needs = "requires" if chain.mesh_tls else "does not use"
+        return head, _rejected(
+            403, f"the TLS handshake fails, because {entry.members[0].label} {needs} the mesh's mTLS"
+        )
     is_http, name = chain.protocol == "http", entry.view.name
     policy = Policy(chain.intentions, default_allow=chain.default_allow, service=name, http=is_http)
     problem = ""
@@ -144,7 +197,7 @@ async def _enter(
         forwarded = ForwardedHeaders(listener.edge, "https" if url.is_tls else "http", listener.port)
         try:
             head.path = normalize_path(head.path, listener.path_policy)
-            head = forwarded.sanitized(head, Peer(forwarded, asked.client or ANY_CLIENT))
+            head = head if chain.mesh_tls else forwarded.sanitized(head, Peer(forwarded, asked.client or ANY_CLIENT))
         except PathRedirect as redirect:
             return head, _rejected(307, f"path normalization redirects to {redirect.path.decode()}")
         except ProtocolError as error:
@@ -156,9 +209,13 @@ async def _enter(
         head, rejection, problem = await verified(head, claims, issuers, fetchable)
         if rejection is not None:
             return head, rejection
-    verdict = policy.verdict(ServiceRef(""), head) if is_http else policy.connection(ServiceRef(""))
+    client = caller or ServiceRef("")
+    verdict = policy.verdict(client, head) if is_http else policy.connection(client)
     if verdict.allowed:
         return head, _ACCEPTED
+    if caller is not None and "=>" in verdict.rule:  # one rule stands for several intentions
+        by = f"the intentions of {caller.name} for {name} and for its backend, or the default policy"
+        return head, Admission(403, by, f"{by}, deny it")
     denial = Admission(403, verdict.rule, decision_reason(verdict, "a client", f"the gateway {name}", ()))
     return head, denial.with_remark(problem) if problem else denial
 

@@ -21,7 +21,7 @@ from mesh.model.acl import Resource
 from mesh.model.command import Command, ConfigEntrySet, EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.workload_identity import ACL_PREFIX, acl_name
-from mesh.names import ServiceRef, fold, qualified_name
+from mesh.names import ServiceRef, fold, qualified_name, split_qualified_name
 from mesh.resources.document import Document, document_of, entry_of
 from mesh.resources.gateway_api.backends import backend_references, is_service
 from mesh.resources.gateway_api.parents import ROUTE_KINDS, gateway_parents, service_parents
@@ -185,6 +185,15 @@ def may_manage(rights: Rights, document: Document) -> bool:
     except (_NeedsOperator, ConfigError, PermissionDenied):
         return False
     return True
+
+
+def may_manage_service(rights: Rights, name: str) -> bool:
+    """Return whether a caller may write a local service, given as `api`, `api_shop` or `shop/api`."""
+    namespace, _, service = name.rpartition("/")
+    if not service or any(mark in service for mark in ".@~=*"):
+        return False
+    home = namespace or split_qualified_name(service)[1]
+    return rights.actual.allows("service", "write", service) or (bool(home) and _has_namespace(rights, "service", home))
 
 
 def _as_applied(entry: ConfigEntry) -> Document:

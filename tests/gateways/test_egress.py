@@ -359,6 +359,8 @@ def test_the_egress_gateway_authorizes_the_original_caller_and_keeps_its_paths(w
     world.expect(200, "pay.test", "/a%2Fb//c", seen={"server": "pay.test", "path": "/a%2Fb//c"}, **options)
     world.apply(intentions("pay.test", Action="deny"))
     world.expect(403, "pay.test", **options)
+    explained = world.explain(source="web", destination="api", header="host: pay.test")
+    assert "at the gateway out, the intentions of web for out" in explained, explained
 
 
 def test_a_gateway_presents_the_certificate_of_a_secret(world):

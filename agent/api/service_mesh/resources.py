@@ -21,24 +21,35 @@ from agent.analysis.policy_findings import DEFAULTS_KINDS, PolicyChecks
 from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import LocalResponse
 from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
+from agent.analysis.team_view import own_findings, with_all_resources
 from agent.analysis.undefined_subsets import undefined_subsets
-from agent.analysis.url_explanation import explain_url
+from agent.analysis.url_explanation import explain_url, with_gateways
 from agent.analysis.workloads import MemberTags
-from agent.api.common.family import ReadResult, StateFamily
+from agent.api.common.family import ReadResult, StateFamily, filtered_header
 from agent.api.common.warnings import log_notices
 from agent.api.service_mesh.resource_writes import LARGE_READS, packed_within_limit, stored_by_name
 from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.resources import TEXT_BYTES_MAX, Accepted, Reading, name_of, read_resources
-from agent.http.request import NOT_FOUND, READ, Answer, ApiRequest, ApiResponse, Route, json_response, require_applied
+from agent.http.request import (
+    FILTERED_HEADER,
+    NOT_FOUND,
+    READ,
+    Answer,
+    ApiRequest,
+    ApiResponse,
+    Route,
+    json_response,
+    require_applied,
+)
 from agent.sidecars.chain_check import check_apply, computed
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
 from mesh.acl.entries import require_write
-from mesh.errors import ConfigError, InvalidRequest, NotFound, Refused
+from mesh.errors import ConfigError, InvalidRequest, NotFound, PermissionDenied, Refused
 from mesh.gateways.acme.orders import is_internal
-from mesh.gateways.resource_access import may_manage, require_operator, require_resources
+from mesh.gateways.resource_access import may_manage, may_manage_service, require_operator, require_resources
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import is_local, split_label
@@ -46,7 +57,7 @@ from mesh.model.networks import canonical_address
 from mesh.model.ownership import owner_of, require_local, require_owner
 from mesh.model.private_keys import same_contents
 from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
-from mesh.names import fold
+from mesh.names import fold, qualified_name
 from mesh.resources.document import Document, document_of
 
 Change: TypeAlias = Literal["created", "changed", "unchanged", "deleted", "missing", "skipped"]
@@ -201,6 +212,7 @@ class ResourcesApi(StateFamily):
                 body=(),
                 summary="Find configuration that cannot take effect, including any manifests in the body",
                 answer=list[AnalysisFinding],
+                headers=(FILTERED_HEADER,),
             ),
             Route(
                 "POST",
@@ -346,7 +358,8 @@ class ResourcesApi(StateFamily):
         method, path, port = params.get("method") or "GET", params.get("path") or "/", params.get("port") or ""
         if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
             raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
-        backend, proposed = self._backend(request), await _proposed(request.body)
+        backend, proposed = await self._to_analyze(request)
+        _require_own_service(request, "" if url else _catalog_name(destination))
         asked = ExplainedRequest(source, destination, method, path, headers, port, params.get("sni") or "", url, client)
         explainer = partial(explain, backend, gather=self._gather)
         name, origin = split_label(source)
@@ -361,6 +374,11 @@ class ResourcesApi(StateFamily):
             raise InvalidRequest(f"{source!r} is not a caller; write web, web@dc2 or web@peer=east")
         default_allow = await is_allowed_by_default(self._default_allow)
         found = await explainer(asked, proposed, datacenter=self._datacenter, default_allow=default_allow)
+        _require_own_service(request, found.service)
+        if found.gateway_calls:
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            at_gateway = partial(explain_url, backend, state, datacenter=self._datacenter, gather=self._gather)
+            found = await with_gateways(found, partial(at_gateway, proposed=proposed, default_allow=default_allow))
         skipped: list[PassedRule] = [{"Rule": one.rule, "Why": list(one.why)} for one in found.passed]
         answer: RequestExplanation = {
             "Caller": found.caller or source,
@@ -389,11 +407,11 @@ class ResourcesApi(StateFamily):
         return json_response(answer)
 
     async def _changes(self, request: ApiRequest) -> ApiResponse:
-        proposed = await _proposed(request.body)
-        return json_response(await traffic_changes(self._backend(request), proposed, datacenter=self._datacenter))
+        backend, proposed = await self._to_analyze(request)
+        return json_response(await traffic_changes(backend, proposed, datacenter=self._datacenter))
 
     async def _analyse(self, request: ApiRequest) -> ApiResponse:
-        backend, proposed = self._backend(request), await _proposed(request.body)
+        backend, proposed = await self._to_analyze(request)
         findings = await analyse(backend, proposed, datacenter=self._datacenter)
         findings += await self._checks.of_all(backend, proposed)
         gateways = await self._gateways.read(backend, ReadOptions(), proposed)
@@ -401,10 +419,22 @@ class ResourcesApi(StateFamily):
         # `analyse` has reported a wrong namespace already, as a route without instances.
         findings += (*gateways.findings, *(one for one in of_routes if one.code != WRONG_NAMESPACE))
         findings += await egress_findings(backend, gateways, self._datacenter, self._default_allow)
+        if _reads_own(request):
+            own = partial(own_findings, findings, request.rights, gateways.stored)
+            findings = await computed({}, own, rows=len(findings))
         answer: list[AnalysisFinding] = [
             {"Code": one.code, "Subject": one.subject, "Text": one.text, "Advice": one.advice} for one in findings
         ]
-        return json_response(answer)
+        return json_response(answer, headers=filtered_header(request, is_filtered=_reads_own(request)))
+
+    async def _to_analyze(self, request: ApiRequest) -> tuple[Backend, list[ConfigEntry]]:
+        """Return the state to analyze and the entries in the body. Without mesh:read, they must be the caller's own."""
+        if not _reads_own(request) or request.params.datacenter():  # a token can have other permissions there
+            request.rights.require("mesh", "read")
+            return self._backend(request), await _proposed(request.body)
+        proposed = await _proposed(_admitted_body(request))
+        await self._stored_for_team(request, proposed, is_deletion=False)
+        return with_all_resources(self._backend(request), self._agents_own), proposed
 
     async def _delete_one(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
@@ -494,12 +524,14 @@ class ResourcesApi(StateFamily):
         return own, ReadResult(replace(answer.meta, is_less=len(own) < len(rows) and bool(request.token)), options)
 
     async def _own(self, request: ApiRequest, name: str) -> tuple[ConfigEntry, ReadResult] | None:
-        """Return a resource if the caller lacks mesh:read, but may write it."""
+        """Return a resource if the caller lacks mesh:read, but may write it. Raise NotFound if its name is free."""
         if not _reads_own(request):
             return None
         options = request.read_options()
         answer = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
-        if answer.value is None or not may_manage(request.rights, document_of(answer.value)):
+        if answer.value is None:
+            raise NotFound(_missing(name))
+        if not may_manage(request.rights, document_of(answer.value)):
             return None
         return answer.value, ReadResult(answer.meta, options)
 
@@ -521,6 +553,18 @@ def _reads_own(request: ApiRequest) -> bool:
     """Return whether the agent filters resources for the caller, instead of the servers."""
     rights = request.rights
     return rights is rights.actual and _is_team(request, "read") and rights.allows_any("service", "write")
+
+
+def _require_own_service(request: ApiRequest, service: str) -> None:
+    """Raise PermissionDenied if a caller without mesh:read asks about anything but one of its own services."""
+    if _reads_own(request) and not may_manage_service(request.rights, service):
+        reason = "without it, a token can explain only the calls to a local service that it may write"
+        raise PermissionDenied(f"{request.rights.denial('mesh', 'read')}\nReason: {reason}")
+
+
+def _catalog_name(service: str) -> str:
+    """Return `api_shop` for `api.shop`."""
+    return qualified_name(*service.rpartition(".")[::2]) if "." in service else service
 
 
 def _admitted_body(request: ApiRequest) -> bytes:

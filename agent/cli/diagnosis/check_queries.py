@@ -21,6 +21,7 @@ SAMPLE_S: Final = 3.0
 SAMPLE_CALLS_MAX: Final = 20
 REASON_CHARS_MAX: Final = 200
 _SELF, _MEMBERS, _HEALTH = "/v1/agent/self", "/v1/agent/members", "/v1/operator/autopilot/health"
+_ANALYSIS = "/v1/resources/analysis"
 # If half of these cannot be read, a result without failures would mean nothing.
 _ESSENTIAL: Final = {_SELF: "the agent", _MEMBERS: "members", _HEALTH: "servers", "/v1/mesh/overview": "services"}
 _TOKEN_FIX: Final = (
@@ -133,7 +134,7 @@ class Queries:
             return
         if is_filtered(response):
             self._filtered.add(path)
-        if path in _ESSENTIAL and self.is_partial(path):
+        if (path in _ESSENTIAL or path == _ANALYSIS) and self.is_partial(path):
             yield Finding(group, name, "unknown", "checked only in part: ACLs filtered the results", _TOKEN_FIX)
         found = look(result)
         yield from (found,) if isinstance(found, Finding) else found

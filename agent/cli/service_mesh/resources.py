@@ -8,7 +8,7 @@ from typing import TypeVar, cast
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, segment
+from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, is_filtered, segment
 from agent.cli.common.flags import FreeCommand, format_flag, namespaced_api_flags
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.local_writes import note_local_write
@@ -310,7 +310,10 @@ def analyze(*, files: tuple[str, ...], of_namespace: str, output_format: str, **
     """
     api = connect(answer_timeout_s=_JUDGING_S_MAX)
     reading = _read(api, files, of_namespace)
-    findings = _objects(api.call("POST", "/v1/resources/analysis", body=_body(reading)).json())
+    response = api.call("POST", "/v1/resources/analysis", body=_body(reading))
+    findings = _objects(response.json())
+    if is_filtered(response):
+        click.echo("Note: the token lacks mesh:read, so only its own services were analyzed", err=True)
     if output_format == "json":
         print_json(findings)
     for one in findings if output_format != "json" else ():

@@ -11,6 +11,7 @@ from agent.api.service_mesh.config_entries import ConfigApi
 from agent.api.service_mesh.resources import ResourcesApi
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
+from agent.rpc.traffic_calls import EdgesGatherCall
 from agent.system.runtime import Runtime
 from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import without_resources
@@ -68,7 +69,9 @@ async def server():
 async def send(server, nursery):
     """Return a function that sends manifests to the server with one of its tokens."""
     runtime = Runtime()
-    resources = ResourcesApi(server.backend, "dc1", runtime, None, default_allow=False)
+    resources = ResourcesApi(
+        server.backend, "dc1", runtime, lambda name: server.backend.ask(EdgesGatherCall(0.0, name)), default_allow=False
+    )
     routes = guarded(
         (*resources.routes(), *ConfigApi(server.backend, "dc1", runtime).routes()), server.cluster.judge, "s1"
     )
@@ -318,6 +321,45 @@ async def test_a_team_never_replaces_a_resource_that_an_operator_creates_concurr
 
 def applying(one):
     return EntriesApply((read(one).accepted[0].entry,))
+
+
+def analysis(name):
+    return {"method": "POST", "path": f"/v1/resources/{name}"}
+
+
+async def test_a_team_diffs_and_analyzes_only_its_own_services(send):
+    unreachable = {name: of_service(name, to(f"{name}-v2")) for name in ("shop", "billing")}
+    await applied(send, "operator", *unreachable.values(), security("AuthorizationPolicy", app="billing"))
+    everything, own = [await send(who, **analysis("analysis")) for who in ("operator", "shop")]
+    assert {"shop", "billing", "AuthorizationPolicy default/policy"} <= {one["Subject"] for one in everything.json()}
+    assert {one["Subject"] for one in own.json()} == {"shop"}
+    assert own.headers["X-Consul-Results-Filtered-By-ACLs"] == "true"
+    change = (await send("shop", of_service("shop", to("shop-v3")), **analysis("changes"))).json()[0]
+    assert ("shop-v2" in str(change["Before"]), "shop-v3" in str(change["After"])) == (True, True)
+    for name in ("analysis", "changes", "explanation?source=shop&destination=shop"):
+        await denial(send, "shop", of_service("billing"), **analysis(name))
+        await denial(send, "reader", **analysis(name))
+
+
+async def test_a_team_explains_the_calls_to_its_own_service_with_an_operators_policies(send):
+    allowed = {"Kind": "service-intentions", "Name": "shop", "Sources": [{"Name": "web", "Action": "allow"}]}
+    await applied(send, "shop with intentions", allowed)
+    denying = security("AuthorizationPolicy", "istio-system", action="DENY", rules=[{}])
+    await applied(send, "operator", denying, SHARED, service_entry("shop.example"))
+    found = (await send("shop", **analysis("explanation?source=web&destination=shop"))).json()
+    assert "AuthorizationPolicy policy denies it" in found["Reason"]
+    for asked in ("destination=billing", "destination=shop.example", "destination=shop@dc2", "url=http://shop/"):
+        assert "mesh:read" in await denial(send, "shop", **analysis(f"explanation?source=shop&{asked}"))
+
+
+async def test_a_team_can_make_the_calls_that_begin_a_canary(send):
+    spec = {"host": "shop", "from": "v1", "to": "v2", "percent": 10}
+    canary = {"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "shop"}, "spec": spec}
+    await applied(send, "shop", {"Kind": "service-defaults", "Name": "shop", "Protocol": "http"})
+    assert (await send("shop", method="GET", path="/v1/resources/Canary/default/shop")).status_code == 404
+    found = (await send("shop", canary, **analysis("explanation?source=shop&destination=shop"))).json()
+    assert [one["Percent"] for one in found["Destinations"]] == [90, 10]
+    await applied(send, "shop", canary)
 
 
 async def test_a_large_body_is_denied_before_it_is_parsed(send):

@@ -1,14 +1,19 @@
 """A gateway that mesh services call: the callers that it authorizes, its paths, and the findings about it."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
 from agent.analysis.egress_findings import egress_findings
+from agent.analysis.explanation import ExplainedRequest, explain
 from agent.analysis.gateway_state import GatewayReader
+from agent.analysis.url_explanation import explain_url, with_gateways
+from agent.rpc.traffic_calls import EdgesGathered
 from mesh.authz import Policy
 from mesh.http.head import RequestHead
-from mesh.model.catalog import Service
-from mesh.model.command import IntentionUpsert
+from mesh.model.catalog import Node, Service
+from mesh.model.command import IntentionUpsert, Register
 from mesh.model.intention import Intention
 from mesh.model.query import ReadOptions
 from mesh.proxyconfig.facts import HostFacts
@@ -17,7 +22,7 @@ from mesh.proxyconfig.gateway_waiting import without_waiting
 from mesh.traffic.credentials import Credential
 from tests.agent.sidecars.sidecar_facts import facts
 from tests.support.gateways.istio_gateways import SELECTOR, Stored, gateway, prefix, read, routes, server, to
-from tests.support.resources.egress_manifests import service_entry
+from tests.support.resources.egress_manifests import service_entry, tls_rule, virtual_service
 from tests.support.state.state_backend import MemoryBackend
 
 PAY, BANK, ANY_CDN = "pay.test", "bank.test", "*.cdn.test"
@@ -246,3 +251,32 @@ async def test_a_service_that_allows_only_the_gateway_itself_is_reported(source,
     proposed = [one.entry for one in read(MUTUAL, API).accepted]
     state = await GatewayReader("dc1", lambda: 0.0).read(backend, ReadOptions(), proposed)
     assert [one.code for one in await egress_findings(backend, state, "dc1", False)] == codes
+
+
+async def no_reports(_service):
+    return EdgesGathered()
+
+
+@pytest.mark.parametrize(
+    ("front", "intentions", "status", "reason"),
+    [
+        (MUTUAL, [("web", "out"), ("out", PAY)], 200, "no intention denies it"),
+        (MUTUAL, [("web", PAY), ("web", "out", "deny")], 403, "the intentions of web for out and for its backend"),
+        (MUTUAL, [], 403, "or the default policy"),
+        (MUTUAL, [("web", "out"), ("out", PAY, "deny")], 403, f"intentions deny calls to {PAY}"),
+        (gateway(server(443)), [], 503, "no gateway listens for https on port 443"),
+    ],
+)
+async def test_an_explanation_has_the_decision_of_the_egress_gateway(front, intentions, status, reason):
+    backend = MemoryBackend()
+    await backend.apply(Register(Node("n1", "10.0.0.1"), Service("out", "out", "api-gateway", meta=SELECTOR)))
+    for one in intentions:
+        await backend.apply(IntentionUpsert(Intention(*one)))
+    first_hop = virtual_service(PAY, "out", port=443), tls_rule("out", "ISTIO_MUTUAL", sni=PAY)
+    proposed = [one.entry for one in read(front, *HOSTS, *first_hop).accepted]
+    options = {"proposed": proposed, "datacenter": "dc1", "default_allow": False, "gather": no_reports}
+    state = await GatewayReader("dc1", lambda: 0.0).read(backend, ReadOptions(), proposed)
+    found = await explain(backend, ExplainedRequest("web", PAY), **options)
+    found = await with_gateways(found, partial(explain_url, backend, state, **options))
+    assert (found.admission.status, reason in found.admission.reason) == (status, True), found.admission
+    assert status != 200 or found.extras[-1].startswith(f"then at the gateway out: to {PAY}")
