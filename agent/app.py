@@ -33,6 +33,7 @@ from agent.http.setup import http_settings, listens
 from agent.http.tls import HttpsContexts
 from agent.logs.lines import AgentLog, agent_log, change_level
 from agent.net.addresses import join_address
+from agent.net.spare_descriptors import AGENT_SPARES, spares_held
 from agent.state.backend import Backend
 from agent.state.read_cache import ReadCache
 from agent.system.file_changes import follow_files
@@ -91,7 +92,7 @@ async def run_agent(
         try:
             raise_descriptor_limit()
             prepare_data_dir(config)
-            with locked_data_dir(config.data_dir), pid_file(config.pid_file):
+            with spares_held(AGENT_SPARES), locked_data_dir(config.data_dir), pid_file(config.pid_file):
                 own_id = node_id(config, runtime.new_uuid)
                 agent = Agent(config, runtime, output, node_id=own_id, load_again=load_again or (lambda: config))
                 return await agent.run(signals)
@@ -245,7 +246,7 @@ class Agent:
         settings = self._http_settings(config)
         self._https = HttpsContexts(self._cluster.port, config.identity_folder)
         addresses = listens(config, await self._https.build(config))
-        self._http = HttpServer(routes, addresses, settings, self._runtime, metrics=self.metrics)
+        self._http = HttpServer(routes, addresses, settings, self._runtime, metrics=self.metrics, is_api=True)
         self._dns = dns_servers(config, self._dns_resolver(config), self.metrics)
         self._grpc = GrpcPorts(config, host, self._cluster.open_requests, self._cluster.grpc_tls_port)
         self._gauges = HostGauges(self.metrics, host, self._cluster.port, self._cluster.time.unix_time_s)

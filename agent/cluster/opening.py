@@ -8,6 +8,7 @@ import trio
 from agent.cluster.server import ServerCluster
 from agent.config import AgentConfig
 from agent.net.addresses import join_address
+from agent.raft.disk import LOG_RESERVE_BYTES
 from agent.raft.recovery import recover_quorum, require_own_folder
 from agent.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
 from agent.system.runtime import Runtime
@@ -60,7 +61,7 @@ def _open_folder(config: AgentConfig, node_id: str) -> tuple[str, RaftStore]:
     except OSError as error:
         raise ConfigError(f"data_dir: cannot create {folder}: {error.strerror}") from error
     cluster_id = require_own_folder(folder, config.datacenter)
-    store = SqliteRaftStore(folder)
+    store = SqliteRaftStore(folder, LOG_RESERVE_BYTES)
     try:
         recover_quorum(store, folder, node_id)
     except BaseException:

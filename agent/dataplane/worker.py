@@ -45,6 +45,7 @@ from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit
 from agent.dataplane.tables import Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
 from agent.logs.lines import TextFormatter
+from agent.net.spare_descriptors import WORKER_SPARES, spares_held
 from agent.system.garbage import survivors_spared
 from mesh.errors import ConfigError, MeshError
 
@@ -282,7 +283,7 @@ def main(arguments: list[str]) -> int:
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs every batch of telemetry
     raise_descriptor_limit()
     try:
-        with survivors_spared():
+        with survivors_spared(), spares_held(WORKER_SPARES):
             trio.run(lambda: _run(control, forked, exit_with_agent=exit_with_agent))
     except ConfigError as error:
         print(error, file=sys.stderr)

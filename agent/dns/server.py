@@ -7,7 +7,6 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Iterable
-from functools import partial
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -93,7 +92,7 @@ class DnsServer:
         """Serve queries until cancelled."""
         with self._udp:
             async with self._tcp, trio.open_nursery() as nursery:
-                nursery.start_soon(partial(trio.serve_listeners, self._serve_connection, [self._tcp]))
+                nursery.start_soon(self._tcp.serve, self._serve_connection)
                 await self._serve_datagrams(nursery)
 
     # -- UDP

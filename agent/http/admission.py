@@ -130,6 +130,8 @@ def _route(
         return text_response(f"method {method} not allowed", status=405, headers=(("Allow", match.allow),))
     if query and params.get("peer") and "peer" not in route.query:  # it would respond with local data
         return text_response(f"{route.method} {route.pattern} does not support the parameter peer", status=400)
+    if settings.is_emergency and route.method == "GET" and (params.has("index") or params.has("hash")):
+        return text_response("The agent has no room for blocking queries; raise its limit of open files", status=503)
     if "stale" in route.query:
         params.read_options()  # report invalid read options before the handler's own errors
         check_cache_control(sender.headers.get("cache-control"))

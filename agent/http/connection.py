@@ -279,6 +279,8 @@ class HttpConnection:
             self._is_first = False
             self._head = head
             self._judged = admit(head, self._router, self._settings, self._sender)
+            if self._settings.is_emergency:
+                self._codec.must_close = True
         judged = self._judged
         if isinstance(judged, Admitted):
             body_max = judged.route.body_bytes_max

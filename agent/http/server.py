@@ -16,7 +16,7 @@ import ssl
 import stat
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 
@@ -34,7 +34,9 @@ from agent.http.router import Router
 from agent.http.settings import HttpSettings
 from agent.http.watchers import Watchers
 from agent.logs.repeats import RepeatedLog
+from agent.net.batch_listener import ACCEPT_PAUSE_S as ACCEPT_PAUSE_S
 from agent.net.batch_listener import BatchListener
+from agent.net.spare_descriptors import KEPT_BY_API, refill_spares
 from agent.system.capacity import client_descriptors_max
 from agent.system.gate import HANDSHAKES
 from agent.system.runtime import Runtime
@@ -44,7 +46,9 @@ from mesh.errors import ConfigError, InvalidRequest
 _LOG = logging.getLogger("mesh.http")
 
 BACKLOG = 1024  # the kernel's accept queue; clients beyond it have to retry
-ACCEPT_PAUSE_S = 0.1  # after accept fails for lack of file descriptors or memory
+EMERGENCIES_MAX = 16  # connections from this host beyond the limits
+EMERGENCY_HEADER_S = 2.0
+EMERGENCY_S = 30.0
 DESCRIPTORS_KEPT = 4096  # reserved for uses other than API clients
 REFUSAL_S = 1.0  # time for a client over its connection limit to read the 429
 _TOO_MANY = (
@@ -88,10 +92,13 @@ class HttpServer:
         runtime: Runtime,
         *,
         metrics: Metrics | None = None,
+        is_api: bool = False,
     ) -> None:
         """Create a server for the addresses in `listens`.
 
-        If `metrics` is given, the server records the metrics `consul.api.http` and `consul.http.*` in it.
+        If `metrics` is given, the server records the metrics `consul.api.http` and `consul.http.*` in it. With
+        `is_api`, a few connections from this host are served one request each even when the server is full or has no
+        free descriptor, so that an operator can still drain the host or deny a caller.
         """
         self._metrics = None if metrics is None else RequestMetrics(metrics)
         self._repeats = RepeatedLog(_LOG)
@@ -112,7 +119,8 @@ class HttpServer:
         self._open = 0  # open sockets, including those being rejected
         self._per_client: Counter[str] = Counter()
         self._emptied = trio.Event()
-        self._warned_exhausted = False
+        self._emergencies_left = EMERGENCIES_MAX if is_api else 0
+        self._spares_kept = KEPT_BY_API if is_api else None
 
     @property
     def addresses(self) -> tuple[tuple[str, int], ...]:
@@ -195,25 +203,34 @@ class HttpServer:
 
     async def _accept(self, listen: TcpListen | UnixListen, listener: BatchListener, nursery: trio.Nursery) -> None:
         while True:
-            try:
-                stream = await listener.accept()
-            except OSError as error:
-                if not self._warned_exhausted:
-                    self._warned_exhausted = True
-                    text = "cannot accept connections: %s; raise the limit of open files (ulimit -n)"
-                    _LOG.warning(text, error.strerror)
-                await trio.sleep(ACCEPT_PAUSE_S)
-                continue
-            if self._open >= self._connections_max or stream.socket.fileno() >= self._descriptors_max:
+            stream, is_spare = await listener.accept_patiently(self._spares_kept)
+            is_full = is_spare or self._open >= self._connections_max or stream.socket.fileno() >= self._descriptors_max
+            if is_full and not (self._emergencies_left and _is_from_this_host(listen, stream)):
                 text = "connection refused: the HTTP API is at its limit of %d connections; raise ulimit -n"
                 self._repeats.warning("full", text, self._open)
                 self._count_refused()
                 stream.socket.close()
+                refill_spares()
                 continue
             self._open += 1
-            nursery.start_soon(self._serve, listen, stream)
+            if is_full:
+                self._emergencies_left -= 1
+                nursery.start_soon(self._serve_emergency, listen, stream)
+            else:
+                nursery.start_soon(self._serve, listen, stream, self._settings)
 
-    async def _serve(self, listen: TcpListen | UnixListen, tcp: trio.SocketStream) -> None:
+    async def _serve_emergency(self, listen: TcpListen | UnixListen, tcp: trio.SocketStream) -> None:
+        text = "the HTTP API has no room, and serves only single requests from this host; raise the limit of open files"
+        self._repeats.warning("emergency", text)
+        limits = replace(self._limits, header_s=EMERGENCY_HEADER_S)
+        try:
+            with trio.move_on_after(EMERGENCY_S):
+                await self._serve(listen, tcp, replace(self._settings, limits=limits, is_emergency=True))
+        finally:
+            self._emergencies_left += 1
+            refill_spares()
+
+    async def _serve(self, listen: TcpListen | UnixListen, tcp: trio.SocketStream, settings: HttpSettings) -> None:
         """Serve one connection from accept to close. Errors are logged and not propagated."""
         client, over_loopback, tls = "", False, None
         try:
@@ -221,10 +238,14 @@ class HttpServer:
                 client, over_loopback = _ends(tcp)
                 tls = self._tls if listen.tls is not None else None
             self._per_client[client] += 1
-            if client and 0 < self._limits.connections_per_client < self._per_client[client]:
+            if (
+                client
+                and not settings.is_emergency
+                and 0 < self._limits.connections_per_client < self._per_client[client]
+            ):
                 await self._refuse(tcp, client, encrypted=tls is not None)
                 return
-            await self._converse(tcp, tls, client, over_loopback=over_loopback)
+            await self._converse(tcp, tls, settings, client, over_loopback=over_loopback)
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, OSError) as error:
             reason = error or type(error).__name__
             self._repeats.log("lost", logging.INFO, "%s: connection lost: %s", client or "client", reason)
@@ -240,14 +261,20 @@ class HttpServer:
                 self._emptied.set()
 
     async def _converse(
-        self, tcp: trio.SocketStream, tls: ssl.SSLContext | None, client: str, *, over_loopback: bool
+        self,
+        tcp: trio.SocketStream,
+        tls: ssl.SSLContext | None,
+        settings: HttpSettings,
+        client: str,
+        *,
+        over_loopback: bool,
     ) -> None:
         """Perform the TLS handshake, if any, and serve requests until the connection ends."""
         stream = ClientStream(tcp) if tls is None else await self._handshake(tcp, tls)
         connection = HttpConnection(
             stream,
             self._router,
-            self._settings,
+            settings,
             self._runtime,
             self._watchers,
             client_address=client,
@@ -311,6 +338,14 @@ def _ends(stream: trio.SocketStream) -> tuple[str, bool]:
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped
     return str(address), address.is_loopback
+
+
+def _is_from_this_host(listen: TcpListen | UnixListen, stream: trio.SocketStream) -> bool:
+    try:
+        sock = stream.socket
+        return isinstance(listen, UnixListen) or _ends(stream)[1] or sock.getpeername()[0] == sock.getsockname()[0]
+    except OSError:  # the client has disconnected
+        return False
 
 
 def _listen_tcp(listen: TcpListen) -> BatchListener:

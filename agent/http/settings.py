@@ -46,6 +46,7 @@ class HttpSettings:
     audit: Audit | None = None
     allowed_hosts: frozenset[str] = frozenset()  # in addition to those that `policy.host_allowed` accepts
     current_default_policy: Callable[[], str] | None = None  # overrides `default_policy` with `allow` or `deny`
+    is_emergency: bool = False  # a connection serves one request, which must not be a blocking query
 
     @property
     def common_headers(self) -> Headers:

@@ -10,7 +10,7 @@ import trio
 from agent.config.tls import TLS_VERSIONS, openssl_ciphers
 from agent.config.values import AgentConfig, TlsListener
 from agent.rpc.port_tls import PortTls, Shown
-from agent.system.memory_files import as_path
+from agent.system.memory_files import load_key_pair
 from mesh.errors import ConfigError
 
 _LOG = logging.getLogger("mesh.http")
@@ -56,8 +56,7 @@ class HttpsContexts:
     def _load(self, context: ssl.SSLContext) -> None:
         shown = self._port.shown
         try:
-            with as_path(f"{shown.chain_pem}\n{shown.key_pem}".encode(), self._key_folder) as path:
-                context.load_cert_chain(path)
+            load_key_pair(context, shown.chain_pem, shown.key_pem, self._key_folder)
         except OSError as error:
             raise ConfigError(f"auto_encrypt.tls: cannot load the agent's certificate: {error}") from error
         self._loaded[context] = shown

@@ -72,10 +72,7 @@ class SharedPort:
     async def _accept(self, listener: BatchListener, connections: trio.Nursery) -> None:
         with contextlib.suppress(trio.ClosedResourceError):
             while listener.socket.fileno() >= 0:
-                try:
-                    connections.start_soon(self.dispatch, await listener.accept(), b"")
-                except OSError:  # no descriptors or no memory
-                    await trio.sleep(0.1)
+                connections.start_soon(self.dispatch, (await listener.accept_patiently())[0], b"")
 
     async def dispatch(self, stream: trio.SocketStream, received: bytes, skipping: Handler | None = None) -> None:
         """Serve or close a connection. A handler passes on one of another protocol, with itself as `skipping`."""

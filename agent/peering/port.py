@@ -5,6 +5,7 @@ If the server has xDS over TLS, both share the port, and a connection's SNI sele
 
 import errno
 import logging
+import socket
 import ssl
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -19,6 +20,7 @@ from agent.config.values import PEERING_PORT
 from agent.gossip.driver import GossipDriver
 from agent.gossip.servers import PEERING_PORT_TAG
 from agent.net.addresses import join_address
+from agent.net.batch_listener import BatchListener
 from agent.net.reasons import reason_of
 from agent.net.shared_port import SharedPort
 from agent.peering.connection import HANDSHAKE_S, Connection, is_loopback, tls_context, within
@@ -29,7 +31,7 @@ from agent.rpc.port_tls import TLS_RECORD
 from agent.rpc.tls_stream import TlsStream
 from agent.state.watches import Watches
 from agent.system.gate import HANDSHAKES
-from agent.system.memory_files import as_path
+from agent.system.memory_files import load_key_pair
 from mesh.ca.agents import key_pem, new_key, self_signed
 from mesh.client_hello import ClientHelloParser, InvalidClientHello
 from mesh.errors import MeshError, NoLeader, ProtocolError, Refused, Unreachable
@@ -119,8 +121,10 @@ class PeeringPort:
             raise Refused(
                 f"the server {node} cannot listen for peers on {where}: {reason_of(error)}; change ports.grpc_tls"
             ) from error
-        nursery.start_soon(trio.serve_listeners, self._handle, listeners)
-        return int(listeners[0].socket.getsockname()[1])
+        port = int(listeners[0].socket.getsockname()[1])
+        for listener in listeners:
+            nursery.start_soon(BatchListener(socket.socket(fileno=listener.socket.detach())).serve, self._handle)
+        return port
 
     @cached_property
     def _identity(self) -> tuple[ssl.SSLContext, bytes]:
@@ -129,8 +133,7 @@ class PeeringPort:
         pem = self_signed(key, "Mesh peering", serial_number=1, now_s=self._runtime.unix_time_s())
         context = tls_context(ssl.PROTOCOL_TLS_SERVER)
         context.num_tickets = 0
-        with as_path(f"{pem}{key_pem(key)}".encode(), Path(data_dir) if data_dir else None) as path:
-            context.load_cert_chain(path)
+        load_key_pair(context, pem, key_pem(key), Path(data_dir) if data_dir else None)
         return context, ssl.PEM_cert_to_DER_cert(pem)
 
     async def _handle(self, plain: trio.SocketStream, received: bytes = b"") -> None:

@@ -6,6 +6,7 @@ Tests replace both with a simulated disk.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
@@ -13,7 +14,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
-from agent.system.files import sync_folder
+from agent.net.spare_descriptors import is_out_of_descriptors, with_spares
+from agent.system.files import free_bytes, reserve_space, sync_folder
+
+_LOG = logging.getLogger("mesh.raft")
 
 Row = tuple[int, int, int, bytes, int]
 """A log row: index, term, kind, data, CRC. In a damaged file, every value but the index may have any type."""
@@ -27,11 +31,24 @@ five values, and SQLite before 3.32 allows 999 per statement.
 """
 _ROWS_PER_DELETE: Final = 1000
 """Maximum rows per DELETE. Log writes wait for it: tens of milliseconds for 1,000 rows, 0.5 s for 60,000."""
+_FULL_BYTES: Final = 1024 * 1024
 _BYTES_PER_DELETE: Final = 8 * 1024 * 1024
 """The data size at which a DELETE ends early, because SQLite reads every page that it frees."""
+LOG_RESERVE_BYTES: Final = 16 * 1024 * 1024
+"""The disk space that a server allocates for SQLite's write-ahead log, which normally uses 4 MiB.
+
+On a full disk, SQLite cannot move pages into the database and keeps appending to that file. The server can then still
+commit a few thousand writes, such as a deny or a revocation.
+"""
 
 DISK_ERRORS: Final = (OSError, sqlite3.Error)
 """The exceptions that a failing disk raises."""
+
+
+def remedy(error: Exception) -> str:
+    """Return what the operator must do after one of the DISK_ERRORS has stopped a server."""
+    fix = "raise the limit of open files (LimitNOFILE)" if is_out_of_descriptors(error) else "fix the disk"
+    return f"{fix}, then start this server again"
 
 
 class LogTable(Protocol):
@@ -118,7 +135,7 @@ CREATE TABLE IF NOT EXISTS hard_state (
 class SqliteLogTable:
     """The Raft log table in an SQLite file. The file is locked exclusively, and every commit is fsynced (WAL mode)."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, reserve_bytes: int = 0) -> None:
         os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))  # sqlite3 would create the file world-readable
         self._names = str(path), f"{path}-wal"
         self._inode = path.stat().st_ino
@@ -128,6 +145,8 @@ class SqliteLogTable:
         for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL", "cell_size_check=ON"):
             self._db.execute(f"PRAGMA {pragma}").fetchall()
         self._db.executescript(_SCHEMA)
+        self._has_reserve = reserve_bytes > 0 and reserve_space(Path(self._names[1]), reserve_bytes)
+        self._is_disk_full = False
 
     def state_row(self) -> StateRow | None:
         """Return the stored Raft term, vote and their checksum, or None if they have never been stored."""
@@ -148,6 +167,14 @@ class SqliteLogTable:
         yield  # on an error the connection is never used again, and closing it rolls back
         self._db.execute("COMMIT")
         self._require_name()
+        if self._has_reserve:
+            self._note_free_space()
+
+    def _note_free_space(self) -> None:
+        was_full, self._is_disk_full = self._is_disk_full, free_bytes(Path(self._names[0])) < _FULL_BYTES
+        if self._is_disk_full and not was_full:
+            text = "the disk of %s is full; free up space now, or this server stops when its reserved space is used up"
+            _LOG.error(text, self._names[0])
 
     def _require_name(self) -> None:
         """Raise FileNotFoundError if the database or its write-ahead log was deleted or moved.
@@ -211,7 +238,7 @@ class DirectoryFolder:
 
     def names(self) -> list[str]:
         """Return the names of all files, sorted."""
-        return sorted(os.listdir(self._directory))
+        return sorted(with_spares(lambda: os.listdir(self._directory)))
 
     def path(self, name: str) -> Path:
         """Return the file's full path, for use in messages."""
@@ -219,11 +246,12 @@ class DirectoryFolder:
 
     def create(self, name: str) -> BinaryIO:
         """Create or truncate a file and open it for reading and writing."""
-        return os.fdopen(os.open(self.path(name), os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600), "w+b")
+        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC
+        return os.fdopen(with_spares(lambda: os.open(self.path(name), flags, 0o600)), "w+b")
 
     def open(self, name: str) -> BinaryIO:
         """Open the named file for binary reading. Raises FileNotFoundError if it does not exist."""
-        return self.path(name).open("rb")
+        return with_spares(lambda: self.path(name).open("rb"))
 
     def sync_file(self, file: BinaryIO) -> None:
         """Flush and fsync the open file, so that its contents survive a power loss."""

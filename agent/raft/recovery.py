@@ -7,6 +7,7 @@ import msgspec
 
 from agent.net.addresses import split_address
 from agent.parsing.strict_json import MalformedJson, decode
+from agent.raft.disk import remedy
 from agent.raft.store import SqliteRaftStore
 from agent.system.files import replace_file
 from agent.system.version import VERSION
@@ -87,7 +88,7 @@ def note_cluster(folder: Path, datacenter: str, cluster_id: str, level: int) -> 
     try:
         replace_file(path, msgspec.json.encode(_Origin(FORMAT + level, VERSION, datacenter, cluster_id)))
     except OSError as error:
-        raise StorageFailed(f"{path}: {error.strerror}; fix the disk, then start this server again") from error
+        raise StorageFailed(f"{path}: {error.strerror}; {remedy(error)}") from error
 
 
 def recover_quorum(store: SqliteRaftStore, folder: Path, node_id: str) -> None:

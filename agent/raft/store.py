@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final, Protocol
 
-from agent.raft.disk import DISK_ERRORS, DirectoryFolder, Folder, LogTable, SqliteLogTable, StateRow
+from agent.raft.disk import DISK_ERRORS, DirectoryFolder, Folder, LogTable, SqliteLogTable, StateRow, remedy
 from agent.raft.rows import entry_row, load_entries, read_batch
 from mesh.errors import NotFound, ProtocolError, StorageFailed
 from mesh.raft.log import RaftLog
@@ -181,7 +181,7 @@ def _snapshot_name(index: int) -> str:
 
 
 def _cannot(doing: str, path: Path, error: Exception) -> str:
-    return f"raft store: cannot {doing} {path}: {error}; fix the disk, then start this server again"
+    return f"raft store: cannot {doing} {path}: {error}; {remedy(error)}"
 
 
 class DurableRaftStore:
@@ -497,14 +497,15 @@ class DurableRaftStore:
 class SqliteRaftStore(DurableRaftStore):
     """A RaftStore in a dedicated directory that holds `raft.db` and the snapshot files.
 
-    Raises StorageFailed if the directory is unusable or another process is using it.
+    `reserve_bytes` is the disk space to allocate for the log in advance. Raises StorageFailed if the directory is
+    unusable or another process is using it.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, reserve_bytes: int = 0) -> None:
         path = directory / "raft.db"
         try:
             folder = DirectoryFolder(directory)
-            super().__init__(path, SqliteLogTable(path), folder)
+            super().__init__(path, SqliteLogTable(path, reserve_bytes), folder)
         except DISK_ERRORS as error:
             raise StorageFailed(_cannot("open", path, error)) from error
 

@@ -10,6 +10,7 @@ import trio
 
 from agent.net.addresses import Address, join_address
 from agent.net.reasons import reason_of
+from agent.net.spare_descriptors import KEPT_BY_RPC, is_out_of_descriptors, with_spares
 from agent.rpc.frames import (
     PREFACE_BYTES,
     REFUSAL_BYTES_MAX,
@@ -86,7 +87,7 @@ async def open_connection(
     certificate = None
     try:
         with trio.fail_after(CONNECT_DEADLINE_S):
-            plain = await trio.open_tcp_stream(*address)
+            plain = await _connect(address)
             stream = plain
             tune_socket(plain)
             if dialled is not None:
@@ -115,6 +116,23 @@ async def open_connection(
             await close_quietly(stream)
         raise
     return Connection(stream, plain, dialled, certificate)
+
+
+async def _connect(address: Address) -> trio.SocketStream:
+    """Open a TCP connection, with a spare descriptor if none is free. Raises OSError."""
+    try:
+        return await trio.open_tcp_stream(*address)
+    except OSError as error:
+        if not any(map(is_out_of_descriptors, leaves_of(error.__cause__ or error))):
+            raise
+    family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+    sock = with_spares(lambda: trio.socket.socket(family), kept=KEPT_BY_RPC)
+    try:
+        await sock.connect(address)
+        return trio.SocketStream(sock)
+    except BaseException:
+        sock.close()
+        raise
 
 
 async def _hear_answer(stream: trio.abc.Stream, purpose: Purpose) -> None:

@@ -21,7 +21,7 @@ from agent.net.key_exchange import quick_curve
 from agent.rpc.caller import UNKNOWN, Caller
 from agent.rpc.frames import Purpose
 from agent.rpc.tls_stream import PeerCertificate
-from agent.system.memory_files import as_path
+from agent.system.memory_files import load_key_pair
 from mesh.ca.agents import AgentIdentity, is_signed_by, load_pem, pin_of, read_agent
 from mesh.ca.svid import load_certificate
 from mesh.errors import ConfigError, InvalidIdentity
@@ -226,8 +226,7 @@ class PortTls:
             # Present a client certificate only if it is valid and CA-signed. The server would abort the handshake
             # otherwise.
             if protocol == ssl.PROTOCOL_TLS_SERVER or (roots_pem and self._is_shown):
-                with as_path(f"{self.shown.chain_pem}\n{self.shown.key_pem}".encode(), self._key_folder) as path:
-                    context.load_cert_chain(path)
+                load_key_pair(context, self.shown.chain_pem, self.shown.key_pem, self._key_folder)
         except (ssl.SSLError, ValueError) as error:
             raise ConfigError(f"cannot load the agent's TLS certificate, private key or CA roots: {error}") from error
         return context

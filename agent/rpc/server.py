@@ -5,6 +5,7 @@ import math
 import os
 import socket
 import ssl
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
@@ -13,6 +14,7 @@ import trio
 
 from agent.logs.repeats import RepeatedLog
 from agent.net.batch_listener import BatchListener
+from agent.net.spare_descriptors import KEPT_BY_RPC, refill_spares
 from agent.rpc.caller import UNKNOWN, Caller
 from agent.rpc.connection import IN_FLIGHT_MAX, PING_INTERVAL_S_MAX, leaves_of, tune_socket
 from agent.rpc.failures import error_to_failure
@@ -159,21 +161,31 @@ class RpcServer:
         batched = [BatchListener(socket.socket(fileno=os.dup(one.socket.fileno()))) for one in listeners]
         try:
             task_status.started()
-            await trio.serve_listeners(self._serve_connection, batched)
+            async with trio.open_nursery() as nursery:
+                for one in batched:
+                    nursery.start_soon(self._accept, one, nursery)
         finally:
             for listener in listeners:
                 listener.socket.close()
 
-    async def _serve_connection(self, stream: trio.SocketStream) -> None:
-        # An exception here would end every other connection too: serve_listeners has one nursery for all of them.
-        peer = _peer_host(stream)
-        room, limit = self._limits.room_for(peer, stream.socket.fileno())
-        if room is Room.NONE:
-            self._note_refused(peer, limit)
-            await close_quietly(stream)
-            return
-        self._limits.count(peer, 1, is_reserved=bool(limit))
-        self.counters["connections_accepted"] += 1
+    async def _accept(self, listener: BatchListener, nursery: trio.Nursery) -> None:
+        async with listener:
+            while True:
+                stream, is_spare = await listener.accept_patiently(KEPT_BY_RPC)
+                peer = _peer_host(stream)
+                # A spare counts as one of the last descriptors, which are reserved for other servers.
+                room, limit = self._limits.room_for(peer, sys.maxsize if is_spare else stream.socket.fileno())
+                if room is Room.NONE:
+                    self._note_refused(peer, limit)
+                    stream.socket.close()
+                    refill_spares()
+                else:
+                    self._limits.count(peer, 1, is_reserved=bool(limit))
+                    self.counters["connections_accepted"] += 1
+                    nursery.start_soon(self._serve_connection, stream, peer, room, limit)
+
+    async def _serve_connection(self, stream: trio.SocketStream, peer: str, room: Room, limit: str) -> None:
+        # An exception here would end every other connection too, because they share one nursery.
         try:
             await self._serve_stream(stream, peer, room, limit)
         except Overloaded:
@@ -191,6 +203,8 @@ class RpcServer:
         finally:
             self._limits.count(peer, -1, is_reserved=bool(limit))
             await close_quietly(stream)
+            refill_spares()
+            await trio.lowlevel.checkpoint_if_cancelled()  # replaces an error that was grouped with the cancellation
 
     def _note_refused(self, peer: str, limit: str) -> None:
         self.counters["connections_refused"] += 1

@@ -7,11 +7,13 @@ enforce. The index is therefore stored, and such a server is not used until it h
 import logging
 import math
 import os
+from functools import partial
 from pathlib import Path
 
 import trio
 
 from agent.logs.repeats import RepeatedLog
+from agent.net.spare_descriptors import refill_spares, with_spares
 from mesh.errors import NoLeader
 from mesh.model.query import ReadMeta
 
@@ -58,8 +60,9 @@ class RuleIndex:
             return
         try:
             # Overwriting in place also works on a full disk.
-            with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            with open(with_spares(partial(os.open, self._path, os.O_WRONLY | os.O_CREAT, 0o600)), "wb") as file:
                 file.write(b"%020d\n" % self._index)
+            refill_spares()
             self._stored = self._index
         except OSError as error:
             self._repeats.warning("store", "cannot write %s: %s", self._path, error.strerror)

@@ -2,9 +2,12 @@
 
 import contextlib
 import os
+import ssl
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+
+from agent.net.spare_descriptors import with_spares
 
 
 def _write_all(descriptor: int, data: bytes) -> None:
@@ -37,3 +40,13 @@ def as_path(data: bytes, directory: Path | None) -> Iterator[str]:
         yield path
     finally:
         os.unlink(path)
+
+
+def load_key_pair(context: ssl.SSLContext, chain_pem: str, key_pem: str, directory: Path | None) -> None:
+    """Load a certificate chain and its key through `as_path`, even if no descriptor is free. Raises OSError."""
+
+    def load() -> None:
+        with as_path(f"{chain_pem}\n{key_pem}".encode(), directory) as path:
+            context.load_cert_chain(path)
+
+    with_spares(load)

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol, cast
 
-from agent.system.memory_files import as_path as _as_path
+from agent.system.memory_files import load_key_pair
 from mesh.errors import ConfigError
 from mesh.traffic.edge import TlsOptions
 
@@ -58,8 +58,7 @@ def _context(
         if certificate_chain_pem.count("BEGIN CERTIFICATE") == 1:
             # Given only a leaf, OpenSSL would verify it in each handshake to find the root that it sends along.
             certificate_chain_pem = f"{certificate_chain_pem}\n{roots_pem[0]}"
-        with _as_path(f"{certificate_chain_pem}\n{private_key_pem}".encode(), key_directory) as path:
-            context.load_cert_chain(path)
+        load_key_pair(context, certificate_chain_pem, private_key_pem, key_directory)
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(f"the certificate, key or trust roots cannot be used for TLS: {error}") from error
     if alpn_protocols:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.tls import contexts
 from agent.dataplane.tls.identity import SidecarIdentity
+from agent.system.memory_files import as_path
 from mesh.errors import ConfigError, InvalidIdentity
 from mesh.names import service_spiffe_id
 from mesh.proxy.sidecar_config import SidecarConfig
@@ -267,7 +268,7 @@ def test_row_17_tls_1_2_session_resumed_by_its_id_proves_nothing_after_expiry_or
 def test_row_17_control_a_default_context_does_resume():
     """What the test above would see if our context were an ordinary one."""
     ours, peers = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), client()
-    with contexts._as_path((leaf_pem(SERVER) + key_pem(OTHER_KEY)).encode(), None) as path:
+    with as_path((leaf_pem(SERVER) + key_pem(OTHER_KEY)).encode(), None) as path:
         ours.load_cert_chain(path)
     ours.verify_mode = ssl.CERT_REQUIRED
     ours.load_verify_locations(cadata=ROOTS[0])

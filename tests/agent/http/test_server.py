@@ -14,6 +14,7 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from agent.http import server as http_server
 from agent.http.request import ApiRequest, ApiResponse, Route, text_response
 from agent.http.server import HttpServer, TcpListen, UnixListen
 from agent.http.settings import HttpLimits, HttpSettings
@@ -52,9 +53,9 @@ ROUTES = [
 
 
 @asynccontextmanager
-async def serving(*listens, limits=None, metrics=None, **settings):
+async def serving(*listens, limits=None, metrics=None, is_api=False, **settings):
     common = HttpSettings(limits=limits or HttpLimits(), **settings)
-    server = HttpServer(ROUTES, listens or (LOOPBACK,), common, Runtime(seed=1), metrics=metrics)
+    server = HttpServer(ROUTES, listens or (LOOPBACK,), common, Runtime(seed=1), metrics=metrics, is_api=is_api)
     await server.listen()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.run)
@@ -161,6 +162,24 @@ async def test_flood_is_closed_beyond_the_total_and_service_resumes():
         await until(lambda: server.connection_count == 0)
         async with await trio.open_tcp_stream(*server.addresses[0]) as stream:
             assert (await ask(stream)).startswith(b"HTTP/1.1 200 ")
+
+
+async def test_a_full_api_serves_single_requests_from_its_host_but_no_blocking_query(monkeypatch):
+    monkeypatch.setattr(http_server, "EMERGENCIES_MAX", 1)
+    monkeypatch.setattr(http_server, "EMERGENCY_HEADER_S", DEADLINE_S)
+    async with serving(limits=HttpLimits(connections_max=1), is_api=True) as server:
+        address = server.addresses[0]
+        async with await trio.open_tcp_stream(*address):
+            for path, status in (("/client", 200), ("/forever?index=1", 503), ("/client", 200)):
+                await until(lambda: server.connection_count == 1)
+                async with await trio.open_tcp_stream(*address) as stream:
+                    await stream.send_all(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+                    response = b"".join([data async for data in stream])  # until the server closes the connection
+                assert response.startswith(b"HTTP/1.1 %d " % status)
+                assert b"connection: close" in response.lower()
+            await until(lambda: server.connection_count == 1)
+            async with await trio.open_tcp_stream(*address), await trio.open_tcp_stream(*address) as excess:
+                assert await excess.receive_some() == b""
 
 
 async def test_requests_are_timed_and_refusals_counted(caplog):
