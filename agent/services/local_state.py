@@ -85,7 +85,7 @@ class LocalState:
         self._runtime = runtime
         self._files = LocalFiles(data_dir)
         self.tenants = Tenants(node_name, agent_ports, is_local)
-        self._sidecar_ports = SidecarPorts(sidecar_ports, self.tenants.is_used)
+        self._sidecar_ports = SidecarPorts(sidecar_ports, self.tenants.is_used, runtime.unix_time_s)
         self._loopback = loopback
         self._check_output_bytes_max = check_output_bytes_max
         self._script_sources = script_sources
@@ -266,7 +266,9 @@ class LocalState:
             _LOG.error("service %s is kept out of the catalog: its name or ID is reserved; choose another", key)
 
     def _drop_service(self, key: str) -> None:
-        del self._services[key]
+        service = self._services.pop(key).stored.service
+        if service.kind == SIDECAR_KIND:
+            self._sidecar_ports.hold(service.port, key)
         self._sidecar_ports.release(self.tenants.put(key, None))
 
     def _put_check(self, key: str, entry: CheckEntry) -> None:
@@ -392,8 +394,9 @@ class LocalState:
         sidecar = definition.sidecar
         if sidecar is None:
             return [(definition, "")]
-        known = self.service(sidecar.service.service_id)
-        port = sidecar.service.port or (known.port if known else 0) or self._sidecar_ports.lowest_free()
+        key = fold(sidecar.service.service_id)
+        known = self.service(key)
+        port = sidecar.service.port or (known.port if known else 0) or self._sidecar_ports.lowest_free(key)
         placed = with_sidecar_port(sidecar, definition.service, port, loopback=self._loopback)
         return [(definition, ""), (placed, definition.service.service_id)]
 

@@ -1,26 +1,51 @@
 """Port allocation for sidecars that are registered without a port."""
 
+import time
 from collections.abc import Callable, Iterable
 
 from mesh.errors import InvalidRequest
+
+HOLD_S = 10.0  # a deregistered sidecar drains for 8 s
 
 
 class SidecarPorts:
     """An allocator of the lowest free port in a range."""
 
-    def __init__(self, ports: tuple[int, int], is_used: Callable[[int], bool]) -> None:
+    def __init__(
+        self, ports: tuple[int, int], is_used: Callable[[int], bool], now_s: Callable[[], float] = time.time
+    ) -> None:
         self._low, self._high = ports
         self._is_used = is_used
+        self._now_s = now_s
         self._free_from = self._low
+        self._draining: dict[int, tuple[str, float]] = {}  # by port: the former sidecar's key, and when it left
 
-    def lowest_free(self) -> int:
-        """Return the lowest unused port in the sidecar port range. Raises InvalidRequest if all are in use."""
+    def hold(self, port: int, key: str) -> None:
+        """Keep the port of a deregistered sidecar from other sidecars while it drains."""
+        if self._low <= port <= self._high:
+            self._draining[port] = key, self._now_s()
+
+    def lowest_free(self, key: str = "") -> int:
+        """Return the lowest unused port for the sidecar `key`. Raises InvalidRequest if all are in use.
+
+        The port of another sidecar that still drains is used only if there is no other.
+        """
+        now_s = self._now_s()
+        for port in [port for port, (_, since_s) in self._draining.items() if abs(now_s - since_s) >= HOLD_S]:
+            del self._draining[port]
+            self.release((port,))
+        for port, (former, _) in self._draining.items():
+            if former == key and not self._is_used(port):
+                return port
         # The second search finds ports that were freed without `release`: those of config entries.
         for start in (self._free_from, self._low):
             for port in range(start, self._high + 1):
-                if not self._is_used(port):
+                if port not in self._draining and not self._is_used(port):
                     self._free_from = port
                     return port
+        for port in self._draining:
+            if not self._is_used(port):
+                return port
         raise InvalidRequest(
             f"Invalid SidecarService: none of the ports {self._low} to {self._high} is free; set a Port or raise "
             "ports.sidecar_max_port"

@@ -106,7 +106,8 @@ class Isolation:
         if not self._acls_enforced():
             reasons, allowed, undialed = {}, config, {}
         for listener in reasons.keys() - (former.reasons.keys() if former else ()):
-            if sidecar is not None:  # a gateway logs the reason with its listener's name
+            # A gateway logs the reason with its listener's name. A draining sidecar is expected to give way.
+            if sidecar is not None and self._tenants.get(key) is not None:
                 _LOG.error("sidecar %s: %s", proxy_id, reasons[listener])
         for reason in undialed:
             if sidecar is not None and (former is None or reason not in former.undialed):

@@ -9,6 +9,8 @@ from agent.definitions import ServiceDefinition, check_definition, service_defin
 from agent.services import local_files
 from agent.services.entries import cut_output
 from agent.services.local_state import LocalState
+from agent.services.sidecar_ports import HOLD_S
+from agent.sidecars.departures import OUTBOUND_S
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed
 from mesh.model.catalog import Service
@@ -227,6 +229,24 @@ async def test_sidecars_get_the_lowest_free_port_until_none_is_left() -> None:
     sidecar = state.service("c-sidecar-proxy")
     assert sidecar is not None
     assert sidecar.port == 21000
+
+
+async def test_the_port_of_a_draining_sidecar_is_kept_for_it() -> None:
+    clock = SetClock()
+    state = local_state(runtime=clock)
+
+    async def port_of_new(name: str) -> int:
+        await state.add_service(service_definition({"Name": name, **SIDECAR}))
+        return state.service(f"{name}-sidecar-proxy").port
+
+    assert await port_of_new("a") == 21000
+    await state.remove_service("a")
+    assert await port_of_new("a") == 21000
+    await state.remove_service("a")
+    clock.wall_s += OUTBOUND_S
+    assert await port_of_new("b") == 21001
+    clock.wall_s += HOLD_S
+    assert await port_of_new("c") == 21000
 
 
 async def test_only_its_own_sidecar_goes_with_a_service() -> None:

@@ -233,6 +233,19 @@ async def test_registrations_of_an_earlier_release_load_and_lose_only_ports_of_o
     assert not withheld(state, "shop", "forward", 8080)  # two services for one port
 
 
+async def test_a_draining_sidecar_gives_up_a_port_that_another_service_takes_without_an_error(caplog):
+    state = host()
+    await register(state, meshed("shop", 81), SHOP)
+    service = state.service("shop-sidecar-proxy")
+    await state.remove_service("shop")
+    await register(state, {"Name": "billing", "Port": service.port}, BILLING)
+    inbound = InboundListener("0.0.0.0", service.port, "127.0.0.1", 81)
+    wanted = SidecarConfig(service.service_id, "shop", "", "", "", "", "", (), inbound)
+    served = Isolation(state.tenants, lambda: True).confine(Sidecar(service, service.proxy, 81, (), ()), wanted)
+    assert served.inbound is None
+    assert "is not served" not in caplog.text
+
+
 async def test_named_ports_that_an_earlier_release_stored_are_served_unless_they_are_another_services(tmp_path):
     state = host(tmp_path)
     await register(state, VICTIM, ALL_RIGHTS, "billing's")
