@@ -19,6 +19,7 @@ from agent.raft.catch_up import CatchUp
 from agent.raft.status import RaftStatus, status_of
 from agent.raft.store import RaftStore
 from agent.raft.waiters import WAIT_S_MAX, RaftWaiters
+from agent.raft.write_watch import WriteWatch
 from agent.system.slices import run_sliced
 from mesh.errors import LimitExceeded, NotFound, NotLeader, StorageFailed, Unreachable
 from mesh.raft.config import RaftConfig
@@ -132,6 +133,7 @@ class RaftDriver:
         """True from the start of a snapshot until the log is compacted."""
         self._is_reading_log = False
         self._pace = ApplyPace(config.apply_entries_max)
+        self._writer = WriteWatch()
         self._threads = trio.CapacityLimiter(4)
         self._jobs_in, self._jobs_out = trio.open_memory_channel[Write | Compaction | _LogRead](_JOBS_MAX)
 
@@ -271,10 +273,8 @@ class RaftDriver:
             leader = (self._name_of(leader_id) or leader_id) if leader_id else "not known"
             _LOG.info("term %d: the leader is %s", changed.term, leader)
             if peer.disk.hangs(trio.current_time()):
-                _LOG.error(
-                    "a write to the Raft log hangs, so this server will not lead until it finishes; "
-                    "check the disk of the data directory"
-                )
+                text = "a write to the Raft log is overdue, so this server will not lead until it finishes; %s"
+                _LOG.error(text, self._writer.diagnosis())
         self._waiters.leadership_changed(peer.term if peer.is_leader else None, peer.log.commit)
         self._leadership_changed.set()
         self._leadership_changed = trio.Event()
@@ -301,7 +301,7 @@ class RaftDriver:
         self._wake()
 
     async def _write(self, write: Write) -> None:
-        installed = await self._blocking(lambda: self._store.write(write))
+        installed = await self._blocking(lambda: self._writer.run(lambda: self._store.write(write)))
         if self._peer is None:
             return
         if installed is not None:
