@@ -100,7 +100,7 @@ class ProxyStatuses:
         await self._refresh()
         rights = await server.guard.rights(call.asker, call)
         reported = {one.node: one.proxies for one in gathered.proxies}
-        nodes, stale, is_filtered = [], {}, False
+        nodes, stale, untracked, is_filtered = [], {}, [], False
         for member in sorted(server.gossip.members(), key=lambda one: one.name):
             await turn.share()
             node = member.name
@@ -109,6 +109,8 @@ class ProxyStatuses:
                 continue
             if node in self._stale:
                 stale[node] = self._stale[node]
+            elif member.status == "alive" and VERSION_TAG in member.tags and node not in self._ages_s:
+                untracked.append(node)
             state = AGENT_DOWN if member.status != "alive" else STALE if node in stale else ""
             catalog, key = server.store.catalog, fold(node)
             registered = (catalog.services[key, one] for one in catalog.service_keys_on(key))
@@ -120,7 +122,7 @@ class ProxyStatuses:
                     proxies.append(with_agent(proxy, state, self._ages_s.get(node)))
             if proxies:
                 nodes.append(NodeProxies(node, tuple(proxies)))
-        return ClusterProxies(tuple(nodes), stale, is_filtered)
+        return ClusterProxies(tuple(nodes), stale, is_filtered, tuple(untracked))
 
 
 def _subscribes(member: Member) -> bool:

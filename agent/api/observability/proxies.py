@@ -35,6 +35,7 @@ class ProxyList(TypedDict):
 
     Proxies: list[ProxyRow]
     StaleAgents: list[StaleAgent]
+    UntrackedAgents: tuple[str, ...]
 
 
 class ProxiesApi:
@@ -61,6 +62,7 @@ class ProxiesApi:
         shape: ProxyList = {
             "Proxies": [_row(one.node, proxy) for one in found.nodes for proxy in one.proxies],
             "StaleAgents": [{"Node": node, "AgeSeconds": round(age, 1)} for node, age in found.stale_agents.items()],
+            "UntrackedAgents": found.untracked_agents,
         }
         return json_response(shape, headers=filtered_header(request, is_filtered=found.is_filtered))
 

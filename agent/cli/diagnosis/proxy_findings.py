@@ -42,6 +42,7 @@ class ProxyList(msgspec.Struct, rename="pascal", frozen=True):
 
     proxies: tuple[Proxy, ...]
     stale_agents: tuple[StaleAgent, ...]
+    untracked_agents: tuple[str, ...] = ()
 
 
 def age_text(age_s: float | None) -> str:
@@ -56,6 +57,10 @@ def of_updates(found: ProxyList, own_node: str = "") -> Iterator[Finding]:
         text = f"{names}: alive in gossip, but no updates arrive there, so sidecars and DNS miss changes, even a deny"
         fix = f"open the servers' port 8300 to {stale[0].node}; if it is open, run `mesh check` on that host"
         yield Finding("cluster", "updates", "failure" if stale[0].age_seconds >= LASTING_S else "warning", text, fix)
+    elif found.untracked_agents:
+        names = some_names(list(found.untracked_agents))
+        text = f"not checked for {names}: that needs 0.4.0 on all servers, and 0.3.0 or later on the agent"
+        yield Finding("cluster", "updates", "unknown", text, "finish the upgrade")
     else:
         yield Finding("cluster", "updates", "well", "no agent is stale")
     for state, (level, problem, fix) in _FAULTS.items():

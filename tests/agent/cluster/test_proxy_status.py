@@ -103,6 +103,7 @@ async def test_an_agent_that_is_cut_off_is_listed_from_what_the_servers_know(nur
         await former.cluster.hand_over()
         found = await listed(healthy.backend, states, ("c2",), only_unsynced=True)
         assert found.stale_agents["c2"] >= 60
+        assert found.untracked_agents == ()
         reconnect()
         await listed(healthy.backend, states | {"api-proxy": "unknown"}, only_unsynced=True)
 
@@ -133,6 +134,7 @@ async def test_an_earlier_release_makes_no_agent_stale(older):
         await pass_a_minute(server)
         found = await listed(server.backend, {"api-proxy": "unknown"})
         assert found.nodes[0].proxies[0].age_s is None
+        assert found.untracked_agents == (("c1",) if older == "client" else ("c1", "s1"))
 
 
 async def test_a_token_sees_only_the_nodes_and_services_that_it_may_read(nursery):
