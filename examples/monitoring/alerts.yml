@@ -79,6 +79,13 @@ groups:
         annotations:
           summary: 'Datacenter {{ $labels.datacenter }} has no leader'
           description: 'Writes fail until a majority of the servers is running. List them with `mesh operator raft list-peers -stale`.'
+      # Each change shows on two servers. A rolling restart of the servers causes up to one change for each.
+      - alert: LeaderChangesOften
+        expr: sum by (datacenter) (changes(consul_server_isLeader[30m])) / 2 > 5
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The leader of {{ $labels.datacenter }} has changed more than five times in 30 minutes'
+          description: Check the load, disks and network of the servers. Their logs show each election.
       - alert: ServerUnhealthy
         expr: (consul_autopilot_healthy == 0) and on (instance) (consul_server_isLeader == 1)
         for: 5m

@@ -6,6 +6,27 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - series: 'consul_server_isLeader{datacenter="dc1", instance="a"}'
+        values: 1 0 1 0 1 0 1x60
+      - series: 'consul_server_isLeader{datacenter="dc1", instance="b"}'
+        values: 0 1 0 1 0 1 0x60
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: LeaderChangesOften
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: LeaderChangesOften
+        exp_alerts:
+          - exp_labels: {severity: ticket, datacenter: dc1}
+            exp_annotations:
+              summary: The leader of dc1 has changed more than five times in 30 minutes
+              description: Check the load, disks and network of the servers. Their logs show each election.
+      - eval_time: 45m
+        alertname: LeaderChangesOften
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       # Of 100 requests a second to api 5 fail, and none of those to db.
       - series: 'envoy_cluster_upstream_rq_xx{consul_destination_service="api", envoy_response_code_class="2"}'
         values: 0+5700x90
