@@ -1,22 +1,19 @@
 """A server's parts for calls between datacenters and clusters."""
 
 from collections.abc import Sequence
-from functools import partial
 
 import trio
 
-from agent.ca.agent_authority import AgentAuthority
-from agent.cluster.replication import LocalState
 from agent.federation.demand import ImportDemand
 from agent.federation.importer import Importer
 from agent.federation.link import Federation
-from agent.federation.removal import remove_datacenter
 from agent.leader.duties import LeaderDuties
-from agent.rpc.import_calls import RemoveDatacenterCall, WantImportsCall
-from agent.state.backends.pools import Pools
+from agent.rpc.import_calls import WantImportsCall
 from agent.state.backends.remote_servers import RemoteServers
 from agent.state.backends.server import ServerBackend
+from agent.state.backends.writes import LocalWrites
 from agent.system.runtime import Runtime
+from mesh.state.store import Store
 from mesh.state.watch import WatchRegistry
 
 
@@ -26,24 +23,18 @@ class RemoteClusters:
     def __init__(
         self,
         runtime: Runtime,
-        state: LocalState,
+        store: Store,
         backend: ServerBackend,
+        writes: LocalWrites,
         *,
         duties: LeaderDuties,
         servers: RemoteServers,
-        pools: Pools,
-        authority: AgentAuthority,
         registries: Sequence[WatchRegistry],
     ) -> None:
-        rng = runtime.random_source("federation")
-        federation = Federation(state.store, backend, state.writes.apply_here, servers.of, rng)
-        importer = Importer(federation, servers.datacenters)
+        federation = Federation(store, backend, writes.apply_here, servers.of, runtime.random_source("federation"))
+        importer = self.importer = Importer(federation, servers.datacenters)
         servers.on_change = importer.members_changed
         backend.answer(WantImportsCall, importer.want)
-        backend.answer(
-            RemoveDatacenterCall,
-            partial(remove_datacenter, servers=servers, pools=pools, importer=importer, authority=authority),
-        )
         duties.add(importer.run)
         self._demand = ImportDemand(registries, backend.ask)
 

@@ -32,7 +32,6 @@ class LocalState(NamedTuple):
     reads: LocalReads
     writes: LocalWrites
     guard: Guard
-    tokens: TokenCopies
 
 
 def add_replication(
@@ -42,9 +41,10 @@ def add_replication(
     state: LocalState,
     backend: ServerBackend,
     duties: LeaderDuties,
+    tokens: TokenCopies | None = None,
 ) -> None:
     """Register the RPC handlers, the leader's task and the gauges."""
-    store, watches, reads, writes, guard, tokens = state
+    store, watches, reads, writes, guard = state
     datacenter = config.datacenter
     verify = partial(reads.verify, ReadOptions())
     follower = EntryFollower(
@@ -61,11 +61,11 @@ def add_replication(
     control = ReplicationControl(
         store,
         follower,
-        tokens,
         verify,
         lambda call: guard.rights(call.asker, call),
         datacenter=datacenter,
         unix_time_s=runtime.unix_time_s,
+        tokens=tokens,
     )
     backend.answer(EntryBatchCall, feed.answer)
     backend.answer(ReplicationCall, control.answer)

@@ -36,6 +36,7 @@ from agent.cluster.voter_clocks import VoterClocks
 from agent.config import PORT_OFF, AgentConfig
 from agent.config.values import Limits
 from agent.credentials.key_requests import KeyRequests
+from agent.federation.removal import remove_datacenter
 from agent.gossip.servers import CLUSTER_TAG, WAN_PORT_TAG, ServerMember, server_tags
 from agent.gossip.wan import WanPool
 from agent.leader.duties import LeaderDuties
@@ -69,6 +70,7 @@ from agent.rpc.calls import (
 )
 from agent.rpc.credential_calls import PrivateKeyCall
 from agent.rpc.diagnostics_calls import DiagnosticsCall
+from agent.rpc.import_calls import RemoveDatacenterCall
 from agent.rpc.proxy_status_calls import ProxyStatusCall
 from agent.state.backends.formats import ClusterFormats
 from agent.state.backends.leader_calls import LeaderCalls
@@ -217,18 +219,21 @@ class ServerCluster(Cluster):
         )
 
     def _make_remote_clusters(self, registry: WatchRegistry) -> RemoteClusters:
-        state = LocalState(self.store, self.watches, self._reads, self._writes, self.guard, self._tokens.copies)
-        add_replication(self._config, self.runtime, self._metrics, state, self.backend, self._duties)
-        return RemoteClusters(
+        state = LocalState(self.store, self.watches, self._reads, self._writes, self.guard)
+        tokens = self._tokens.copies
+        add_replication(self._config, self.runtime, self._metrics, state, self.backend, self._duties, tokens)
+        remotes = RemoteClusters(
             self.runtime,
-            state,
+            self.store,
             self.backend,
+            self._writes,
             duties=self._duties,
             servers=self._remote,
-            pools=self.pools,
-            authority=self.agent_authority,
             registries=(registry, self.subscriptions.watchers),
         )
+        remove = partial(remove_datacenter, servers=self._remote, pools=self.pools, authority=self.agent_authority)
+        self.backend.answer(RemoveDatacenterCall, partial(remove, importer=remotes.importer))
+        return remotes
 
     def _make_peering(self) -> PeeringManager:
         context = Context(

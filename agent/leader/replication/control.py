@@ -30,17 +30,21 @@ class ReplicationControl:
         self,
         store: Store,
         follower: EntryFollower,
-        tokens: TokenCopies,
         verify: Callable[[], Awaitable[None]],
         rights: Callable[[ReplicationCall], Awaitable[Rights]],
         *,
         datacenter: str,
         unix_time_s: Callable[[], float],
+        tokens: TokenCopies | None = None,
     ) -> None:
-        """Create the handler. `verify` raises unless this server leads, and `rights` resolves the caller's token."""
+        """Create the handler. `verify` raises unless this server leads, and `rights` resolves the caller's token.
+
+        With `tokens`, the status and `resume` also cover ACL replication.
+        """
         self._store = store
         self._follower = follower
         self._tokens = tokens
+        self._pauses = (follower.pause,) if tokens is None else (tokens.pause, follower.pause)
         self._verify = verify
         self._rights = rights
         self._datacenter = datacenter
@@ -61,8 +65,8 @@ class ReplicationControl:
         if call.action == "resume":
             with trio.move_on_after(FIRST_BATCH_S):
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(follower.pause.resume)
-                    nursery.start_soon(self._tokens.pause.resume)
+                    for pause in self._pauses:
+                        nursery.start_soon(pause.resume)
         elif call.action == "enable":
             await follower.commit(ReplicationSet("initial" if state.mode == "initial" else "on"))
             with trio.move_on_after(FIRST_BATCH_S):
@@ -94,7 +98,7 @@ class ReplicationControl:
             mode=table.state.mode,
             entries=len(table.rows),
             intention_default=self._store.intention_default,
-            pause=self._tokens.pause.reason or follower.pause.reason,
+            pause=next((pause.reason for pause in self._pauses if pause.reason), ""),
         )
         if not (table.state.is_enabled and follower.primary):
             return report
@@ -111,7 +115,7 @@ class ReplicationControl:
     async def _preview(self, report: ReplicationReport, *, of_resume: bool) -> ReplicationReport:
         """Add the changes that turning on or resuming replication would make."""
         with trio.move_on_after(PREVIEW_S):
-            if of_resume and self._tokens.pause.reason:
+            if of_resume and self._tokens is not None and self._tokens.pause.reason:
                 report = replace(report, acl_changes=await self._tokens.preview())
             if of_resume and not self._follower.pause.reason:
                 return report

@@ -111,7 +111,7 @@ class Leader:
         )
         clock = {"datacenter": self.name, "unix_time_s": trio.current_time}
         tokens = TokenCopies(self.store, self._watches, None, None, random.Random(1), name=self.name, **clock)
-        self._control = ReplicationControl(self.store, follower, tokens, verify, self._rights, **clock)
+        self._control = ReplicationControl(self.store, follower, verify, self._rights, **clock, tokens=tokens)
         await follower.begin()
         self.store.roots.cluster_id = self._cluster_id
 
