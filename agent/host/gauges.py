@@ -11,15 +11,13 @@ from agent.config import AgentConfig
 from agent.host.host import Host
 from agent.rpc.port_tls import PortTls
 from agent.telemetry import Metrics
+from agent.telemetry.certificates import Certificates, add_bundle, add_chain, export_certificates
 from agent.telemetry.metrics import Reading
 from agent.telemetry.open_files import OpenFiles, open_files
 from mesh.ca.key_pairs import validities_s
 from mesh.proxy.sync_status import SYNCED
 
 PARSED_MAX: Final = 4096
-
-Validity = tuple[float, float]  # the Unix times at which a certificate becomes valid and expires
-Certificates = dict[tuple[str, str], Validity]  # by kind and name
 
 _validities_s = lru_cache(PARSED_MAX)(validities_s)
 
@@ -33,25 +31,12 @@ def listener_certificates(config: AgentConfig) -> Certificates:
     ):
         with suppress(OSError, ValueError):
             if is_open and files.cert_file:  # not cached, because the file may also hold the key
-                _add_chain(found, kind, files.cert_file, validities_s(Path(files.cert_file).read_text()))
+                add_chain(found, kind, files.cert_file, validities_s(Path(files.cert_file).read_text()))
             if is_open and files.verify_incoming:
                 paths = [Path(files.ca_file)] if files.ca_file else Path(files.ca_path).rglob("*")
                 bundle = "".join(path.read_text() for path in paths if path.is_file())
-                _add_bundle(found, f"{kind}_ca", files.ca_file or files.ca_path, validities_s(bundle))
+                add_bundle(found, f"{kind}_ca", files.ca_file or files.ca_path, validities_s(bundle))
     return found
-
-
-def _add_chain(found: Certificates, kind: str, name: str, validities: tuple[Validity, ...]) -> None:
-    """Add a chain, which fails when its first certificate or any intermediate expires."""
-    former = (found[kind, name],) if (kind, name) in found else ()
-    if validities:
-        found[kind, name] = min((*former, *validities), key=lambda one: one[1])
-
-
-def _add_bundle(found: Certificates, kind: str, name: str, validities: tuple[Validity, ...]) -> None:
-    """Add a CA bundle by its last certificate to expire, since bundles keep old CAs beside their successors."""
-    if validities:
-        _add_chain(found, kind, name, (max(validities, key=lambda one: one[1]),))
 
 
 class HostGauges:
@@ -61,9 +46,7 @@ class HostGauges:
         self.listeners: Certificates = {}
         self._host = host
         self._port = port
-        self._unix_time_s = unix_time_s
-        metrics.labelled_gauge("mesh.certificate.expiry_seconds", self._expiries)
-        metrics.labelled_gauge("mesh.certificate.lifetime_seconds", self._lifetimes)
+        export_certificates(metrics, self._certificates, unix_time_s)
         metrics.labelled_gauge("mesh.open_files", lambda: ((labels, one.used) for labels, one in self._files()))
         metrics.labelled_gauge("mesh.open_files_limit", lambda: ((labels, one.limit) for labels, one in self._files()))
         metrics.labelled_gauge("mesh.stale_proxy.age_seconds", self._stale_proxies)
@@ -72,29 +55,20 @@ class HostGauges:
         metrics.count("mesh.worker.restarts", 0)
         host.workers.restarts.add(lambda: metrics.count("mesh.worker.restarts"))
 
-    def _expiries(self) -> Iterator[Reading]:
-        now_s = self._unix_time_s()
-        for (kind, name), (_, end_s) in self._certificates().items():
-            yield {"kind": kind, "name": name}, round(end_s - now_s)
-
-    def _lifetimes(self) -> Iterator[Reading]:
-        for (kind, name), (start_s, end_s) in self._certificates().items():
-            yield {"kind": kind, "name": name}, round(end_s - start_s)
-
     def _certificates(self) -> Certificates:
         found, host, port = dict(self.listeners), self._host, self._port
         for service, issued in host.leaves.held():
-            _add_chain(found, "service", service, ((issued.valid_after_s, issued.valid_before_s),))
+            add_chain(found, "service", service, ((issued.valid_after_s, issued.valid_before_s),))
         if port.shown.is_certified:
             chain = _validities_s(port.shown.chain_pem)
             # The cluster's own chain may end in a cross-signed root, which is needed only during a rotation.
-            _add_chain(found, "agent", host.node.node, chain[:1] if port.given.shown is None else chain)
-        _add_bundle(found, "agent_ca", "cluster", _validities_s("".join(port.trust.roots[:1])))
-        _add_bundle(found, "agent_ca", "tls.internal_rpc", _validities_s("".join(port.given.roots)))
+            add_chain(found, "agent", host.node.node, chain[:1] if port.given.shown is None else chain)
+        add_bundle(found, "agent_ca", "cluster", _validities_s("".join(port.trust.roots[:1])))
+        add_bundle(found, "agent_ca", "tls.internal_rpc", _validities_s("".join(port.given.roots)))
         for proxy in host.state.services():
             for ref, credential in host.credentials.of(proxy.service_id).items():
-                _add_chain(found, "proxy", str(ref), _validities_s(credential.chain_pem))
-                _add_bundle(found, "proxy_ca", str(ref), _validities_s(credential.ca_pem))
+                add_chain(found, "proxy", str(ref), _validities_s(credential.chain_pem))
+                add_bundle(found, "proxy_ca", str(ref), _validities_s(credential.ca_pem))
         return found
 
     def _files(self) -> Iterator[tuple[dict[str, str], OpenFiles]]:

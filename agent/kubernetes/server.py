@@ -14,6 +14,7 @@ from agent.http.request import ApiRequest, ApiResponse, Reply, Route, text_respo
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpLimits, HttpSettings
 from agent.http.tls import https_context
+from agent.kubernetes.metrics import ControllerMetrics
 from agent.system.file_changes import follow_files
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError, Overloaded
@@ -40,10 +41,12 @@ class ControllerServer:
         probes = (Route("GET", "/healthz", _ok), self._when_ready(Route("GET", "/readyz", _ok)))
         listen = TcpListen("port", config.address, config.port, self._tls_context())
         self._http = HttpServer((*probes, *map(self._when_ready, routes)), (listen,), self._settings, Runtime())
+        self._metrics = ControllerMetrics(config, Runtime())
 
     async def run(self) -> None:
-        """Serve until cancelled, and then finish the requests in flight. Raises ConfigError if the port is in use."""
+        """Serve until cancelled, and then finish the requests in flight. Raises ConfigError if a port is in use."""
         await self._http.listen()
+        await self._metrics.server.listen()
         serving = trio.CancelScope(shield=True)
 
         async def serve() -> None:
@@ -52,6 +55,7 @@ class ControllerServer:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve)
+            nursery.start_soon(self._metrics.server.run)
             try:
                 await follow_files((self._folder,), self._reload)
             finally:
@@ -76,6 +80,7 @@ class ControllerServer:
         except ConfigError as error:
             _LOG.error("the controller keeps its previous certificate: %s", error)
         else:
+            self._metrics.read_certificates()
             _LOG.info("loaded the certificate in %s", self._folder)
 
 

@@ -11,6 +11,12 @@ clusterName: kubernetes
 modes: [node, sidecar]
 logLevel: info
 
+metrics:
+  # The port on which servers, node agents and controllers serve Prometheus at /metrics. 0 serves none.
+  port: 0
+  # Serve the agents' metrics without an ACL token. Otherwise a scrape needs one with agent:read.
+  anonymous: false
+
 server:
   # 0 uses outside servers, which need `join` and `existingSecret`.
   replicas: 3

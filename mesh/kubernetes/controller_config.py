@@ -56,7 +56,7 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     `namespace` is Mesh's own. `cluster_name` separates the Kubernetes clusters of one datacenter. `modes` are those
     that are installed. `port` serves the agents and the webhook, with `tls.crt`, `tls.key` and `ca.crt` in `tls_dir`,
     and pods reach it at `url`. `join` has the addresses through which agents find the cluster. `apis` are those
-    whose custom resources are followed.
+    whose custom resources are followed. `metrics_port` serves Prometheus, unless it is 0.
     """
 
     namespace: str = "mesh-system"
@@ -76,3 +76,4 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     url: str = "https://mesh-controller.mesh-system.svc"
     injection: InjectionConfig = InjectionConfig()
     gateways: GatewaysConfig = GatewaysConfig()
+    metrics_port: int = 0

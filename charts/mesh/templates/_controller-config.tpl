@@ -16,4 +16,7 @@ gateways:
   sharesIstioIngress: {{ and .Values.istioIngressGateway.enabled .Values.istioIngressGateway.allNamespaces }}
 url: https://{{ include "mesh.controllerHost" . }}
 injection: {{ toJson .Values.injection }}
+{{- with (.Values.metrics).port }}
+metricsPort: {{ int . }}
+{{- end }}
 {{- end }}

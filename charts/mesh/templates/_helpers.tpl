@@ -47,6 +47,15 @@ securityContext:
 {name: CONSUL_HTTP_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "mesh.secret" . }}, key: acl-token}}}
 {{- end }}
 
+{{/* The agent configuration for the metrics port, as JSON. `--reuse-values` from an older chart has no `metrics`. */}}
+{{- define "mesh.metricsConfig" -}}
+{{- if (.Values.metrics).port -}}
+{"ports": {"metrics": {{ int .Values.metrics.port }}}, "telemetry": {"anonymous_metrics": {{ .Values.metrics.anonymous | default false }}}}
+{{- else -}}
+{}
+{{- end -}}
+{{- end }}
+
 {{/* Spreads the pods of a component, so that a node failure affects only one. */}}
 {{- define "mesh.spread" -}}
 affinity:

@@ -74,7 +74,11 @@ spec:
         args: [k8s, controller, -config-file=/etc/mesh-controller/controller.yaml, -log-level={{ .Values.logLevel }}]
         env:
         - {{ include "mesh.tokenVariable" . }}
-        ports: [{name: https, containerPort: 9443}]
+        ports:
+        - {name: https, containerPort: 9443}
+        {{- with (.Values.metrics).port }}
+        - {name: metrics, containerPort: {{ int . }}}
+        {{- end }}
         readinessProbe: {httpGet: {scheme: HTTPS, path: /readyz, port: https}, periodSeconds: 2, timeoutSeconds: 5}
         lifecycle: {preStop: {sleep: {seconds: 3}}}   # until the nodes have removed it from the Service
         resources: {{ toJson .Values.controller.resources }}

@@ -60,7 +60,7 @@ spec:
         - -log-level={{ .Values.logLevel }}
         - -workers={{ .Values.node.workers }}
         - -hcl=proxy_drain_time = "{{ .Values.node.drainSeconds }}s"
-        {{- with .Values.node.config }}
+        {{- with mergeOverwrite (include "mesh.metricsConfig" . | fromJson) .Values.node.config }}
         - {{ printf "-hcl=%s" (toJson .) | quote }}
         {{- end }}
         env:
@@ -71,6 +71,9 @@ spec:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        {{- with (.Values.metrics).port }}
+        ports: [{name: metrics, containerPort: {{ int . }}}]
+        {{- end }}
         readinessProbe: {httpGet: {path: /sidecars, port: 15021}, periodSeconds: 2, timeoutSeconds: 5}
         resources: {{ toJson .Values.node.resources }}
         volumeMounts:

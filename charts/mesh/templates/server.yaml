@@ -29,7 +29,7 @@ spec:
 {{- $_ := set $config "retry_join" (include "mesh.join" . | fromJsonArray) }}
 {{- $_ := set $config "default_intention_policy" .Values.server.defaultPolicy }}
 {{- $_ := set $config "acl" (dict "enabled" true "default_policy" "deny") }}
-{{- $config = mergeOverwrite $config .Values.server.config | toPrettyJson }}
+{{- $config = mergeOverwrite $config (include "mesh.metricsConfig" . | fromJson) .Values.server.config | toPrettyJson }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: mesh-server, namespace: {{ .Release.Namespace }}}
@@ -67,6 +67,9 @@ spec:
             -config-file=/run/mesh/secrets.json -probe-port=8505 -log-level={{ .Values.logLevel }}
         env:   # for `kubectl exec mesh-server-0 -- mesh ...`
         - {{ include "mesh.tokenVariable" . }}
+        {{- with (.Values.metrics).port }}
+        ports: [{name: metrics, containerPort: {{ int . }}}]
+        {{- end }}
         readinessProbe: {httpGet: {path: /ready, port: 8505}, periodSeconds: 2, timeoutSeconds: 5}
         resources: {{ toJson .Values.server.resources }}
         volumeMounts:
