@@ -19,6 +19,7 @@ _PARAMETERS: Mapping[str, tuple[Schema, str]] = {
     "caller-namespace": (_TEXT, "Show the configuration for callers in this namespace"),
     "cas": (_NUMBER, "Check-and-set: apply only if ModifyIndex equals this value; 0 means the object must not exist"),
     "compile-dc": (_TEXT, "The datacenter to compile the chain for"),
+    "compromised": (_FLAG, "Reject requests to retire old roots until the service CA has another key"),
     "connect": (_FLAG, "Return only mesh-capable instances"),
     "consistent": (_FLAG, "Consistent read: the leader first confirms its leadership with a quorum"),
     "dc": (_TEXT, "The datacenter to query; defaults to the agent's"),

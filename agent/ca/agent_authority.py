@@ -16,7 +16,7 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
-from agent.ca.node_names import NAMES_MAX, displaced, living_rival, name_in_use
+from agent.ca.node_names import NAMES_MAX, displaced, is_revoked, living_rival, name_in_use
 from agent.gossip.servers import CERTIFIED, SERVER_ROLE, TLS_TAG, ServerMember
 from agent.net.addresses import join_address
 from agent.rpc.calls import (
@@ -42,7 +42,7 @@ from mesh.acl.agents import ANY_NODE, ELSEWHERE
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.ca import agents
 from mesh.ca.parsing import parsing
-from mesh.errors import NoLeader, NotFound, Refused
+from mesh.errors import NoLeader, NotFound, Refused, TooNew
 from mesh.gossip.members import Member
 from mesh.model.agent_tls import AgentKey, AgentRoot, AgentTls, AgentTrust, JoinToken, OtherDatacenter
 from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
@@ -413,8 +413,11 @@ class AgentAuthority:
                 pass
             case RequireTls():
                 await self._require(action)
-            case RevokeAgent(node):
+            case RevokeAgent(node, compromised):
+                is_repeated = is_revoked(self._store, node) and fold(node) in self._store.agent_tls.compromised
                 await self._revoke(node)
+                if compromised and not is_repeated:  # a revoked node has nothing from a later key
+                    await self._mark_compromised(node)
             case RotateAuthority(forget):
                 await self._rotate(forget=forget)
             case RenewServicesRoot():
@@ -447,6 +450,16 @@ class AgentAuthority:
             await self._apply(Deregister(node))
         if tokens := tokens_of_node(self._store.acl, node):
             await self._apply(AclDelete("token", tokens))
+
+    async def _mark_compromised(self, node: str) -> None:
+        """Record the key that signed a revoked node's service certificates."""
+        if (root := self._store.signing_root()) is None:
+            return
+        exposed = {fold(node): root.signing_key_id}
+        try:
+            await self._change(lambda state: replace(state, compromised=state.compromised | exposed))
+        except TooNew as error:  # an upgrade must not keep the caller from rotating the CA
+            _LOG.warning("cannot record that %s is compromised: %s", node, error)
 
     def report(self, token: str = "") -> AgentTlsReport:
         """Return the status of TLS between agents: the settings, members, join tokens and revocations.

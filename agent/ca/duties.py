@@ -33,7 +33,7 @@ from mesh.ca.settings import CaSettings, read_settings, without_key
 from mesh.errors import LimitExceeded, MeshError, NoLeader, Refused
 from mesh.model.ca import OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
-from mesh.proxy.sync_status import NodeProxies, behind_root
+from mesh.proxy.sync_status import NodeProxies, behind_root, trusting_others
 from mesh.state.store import Store
 
 _LOG = logging.getLogger("mesh.ca")
@@ -41,8 +41,7 @@ _LOG = logging.getLogger("mesh.ca")
 CSR_WAIT_S_MAX = 0.5  # maximum time that a CSR waits in the rate limiter
 TEND_INTERVAL_S = 3600.0  # as in Consul
 OWN_ROOT_WARNING_S = 30 * 86400.0
-# A proxy counts as synced for 5 s while it loads a configuration, and remote clusters report nothing.
-ROOT_LOADING_S = 6.0
+ROOT_LOADING_S = 6.0  # for the proxies of remote clusters, which report nothing
 
 _CURVES = {256: ec.SECP256R1(), 384: ec.SECP384R1(), 521: ec.SECP521R1()}
 _DEFAULTS = CaConfig()
@@ -239,21 +238,34 @@ class CertificateAuthority:
     async def retire_old_roots(self, proxies: Proxies | None) -> dict[str, str]:
         """Stop trusting the replaced roots, if no proxy needs them or `proxies` is None.
 
-        Return the reason for each node that prevents this.
+        Return the reason for each node that prevents this, or whose proxies still trust those roots. Raises Refused if
+        a compromised node has certificates from the active root.
         """
         async with self._changing:
             table, active = self._state.roots, self._state.signing_root()
             if active is None:
                 raise _not_ready()
+            if exposed := [n for n, key in self._state.agent_tls.compromised.items() if key == active.signing_key_id]:
+                raise Refused(
+                    f"the compromised node {exposed[0]} has certificates from the active root, so its services can "
+                    f"still call others. First {self._replacement(active)}"
+                )
             rows, changed_at = table.rows, table.changed_at
             kept = without_old_roots(rows)
-            if len(kept) == len(rows):
-                return {}
-            if proxies is not None and (waiting := behind_root(await proxies(), active.root_id, signing=True)):
-                return waiting
-            await self._write(kept, None, changed_at)
-            _LOG.warning("%d old CA roots are no longer trusted, at an operator's request", len(rows) - len(kept))
-            return {}
+            if len(kept) < len(rows):
+                if proxies is not None and (waiting := behind_root(await proxies(), active.root_id, signing=True)):
+                    return waiting
+                await self._write(kept, None, changed_at)
+                _LOG.warning("%d old CA roots are no longer trusted, at an operator's request", len(rows) - len(kept))
+            return {} if proxies is None else trusting_others(await proxies(), {root.root_id for root in kept})
+
+    def _replacement(self, active: CaRoot) -> str:
+        """Return the instruction for giving the CA a new key."""
+        if active.issuer_chain_pem:
+            return _NEW_INTERMEDIATE
+        if self._settings().private_key_pem:
+            return "replace your own root and its key with `mesh connect ca set-config`"
+        return "rotate it with `mesh tls renew-secrets`"
 
     async def tend(self) -> None:
         """Periodically prune old roots and rotate a root that is close to expiry, until cancelled."""

@@ -11,8 +11,9 @@ from typing import Final, Protocol
 
 import trio
 
+from agent.ca.node_names import is_revoked
 from agent.gossip.driver import GossipDriver
-from agent.gossip.servers import VERSION_TAG, ServerList
+from agent.gossip.servers import PIN_TAG, VERSION_TAG, ServerList
 from agent.rpc.diagnostics_calls import DiagnosticsCall
 from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
 from agent.rpc.traffic_calls import EdgesGatherCall
@@ -79,8 +80,13 @@ class ProxyStatuses:
         # From `started` on, the time passed in waiting for a server that did not respond, and proves nothing.
         self._contacts.update({one.name: streams.get(one.name, streams.get(one.address)) for one in tracked}, started)
         ages_s = self._ages_s = self._contacts.ages_s(started)
-        alive = (one.name for one in tracked if one.status == "alive")
-        self._stale = {node: ages_s[node] for node in alive if ages_s[node] >= STALE_S}
+        self._stale = {
+            one.name: ages_s[one.name]
+            for one in tracked
+            if one.status == "alive"
+            and ages_s[one.name] >= STALE_S
+            and not is_revoked(self._server.store, one.name, one.tags.get(PIN_TAG, ""))  # it is cut off on purpose
+        }
 
     async def _streams(self) -> dict[str, float] | None:
         """Return the age of each agent's newest stream, or None while a server is too old to report its streams."""

@@ -61,6 +61,11 @@ class GatewayInstance:
         self._ends_at = math.inf
         self._changed = trio.Event()
 
+    @property
+    def accepted(self) -> Mapping[str, SidecarConfig]:
+        """The configurations that the workers or the xDS server have accepted, by proxy ID."""
+        return self._delivery.accepted
+
     def sync_state(self) -> SyncState:
         """Return whether the workers serve the gateway's latest configuration."""
         return "pending" if self._pushed is None else self._delivery.sync_state(self._pushed)

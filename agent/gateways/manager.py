@@ -24,6 +24,7 @@ from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.names import fold
+from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.gateway_settings import is_managed
@@ -74,6 +75,11 @@ class GatewayManager:
             if group in checks
             for reason in checks[group].report.problems
         )
+
+    def accepted(self, gateway: Service) -> SidecarConfig | None:
+        """Return the configuration that a gateway's workers or the xDS server have accepted, if any."""
+        instance = self._instances.get(group_of(gateway))
+        return None if instance is None else instance.accepted.get(gateway.service_id)
 
     def sync_state(self, gateway: Service) -> SyncState | None:
         """Return whether the workers serve a gateway's latest configuration, or None if this agent does not run it."""

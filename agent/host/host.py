@@ -50,8 +50,8 @@ from agent.workers.signals import SignalReader
 from agent.workers.views import WorkerViews
 from mesh.errors import ConfigError, MeshError
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
-from mesh.model.catalog import SIDECAR_KIND, Node, Service
-from mesh.proxy.sync_status import ProxySync, SyncState
+from mesh.model.catalog import GATEWAY_KINDS, SIDECAR_KIND, Node, Service
+from mesh.proxy.sync_status import ProxySync, SyncState, with_roots
 from mesh.proxyconfig.endpoints import locality_of
 
 _LOG = logging.getLogger("mesh.agent")
@@ -205,11 +205,10 @@ class Host:
         )
 
     def _proxy_reports(self) -> tuple[ProxySync, ...]:
-        trusted = tuple(root.root_id for root in self.leaves.roots.roots)
-        signing = tuple(sorted({issued.root_id for _, issued in self.leaves.held()}))
-        return tuple(
-            msgspec.structs.replace(one, trusted_roots=trusted, leaf_roots=signing) for one in self.proxies.reports()
-        )
+        roots, gateways = self.leaves.roots.roots, (one for one in self.state.services() if one.kind in GATEWAY_KINDS)
+        served = {**self.sidecars.accepted, **{one.service_id: self.gateways.accepted(one) for one in gateways}}
+        signers = {issued.certificate_pem: issued.root_id for _, issued in self.leaves.held()}
+        return tuple(with_roots(one, served.get(one.proxy_id), roots, signers) for one in self.proxies.reports())
 
     def _sync_state(self, proxy: Service) -> SyncState | None:
         if proxy.kind == SIDECAR_KIND:

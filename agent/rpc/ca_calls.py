@@ -25,6 +25,9 @@ class ImportIntermediateCall(LeaderCall[dict[str, str]], frozen=True, tag="ca_im
 
 
 class RetireRootsCall(LeaderCall[dict[str, str]], frozen=True, tag="ca_retire"):
-    """A request to stop trusting the old roots, once no proxy needs them. The result is as for an import."""
+    """A request to stop trusting the old roots, once no proxy needs them.
+
+    The result has the reason for each node that needs or still trusts them.
+    """
 
     force: bool = False

@@ -422,9 +422,13 @@ class RequireTls(msgspec.Struct, frozen=True, tag="require"):
 
 
 class RevokeAgent(msgspec.Struct, frozen=True, tag="revoke"):
-    """An action that revokes the certificates of the agent on `node`, and removes the node from the catalog."""
+    """An action that revokes the certificates of the agent on `node`, and removes the node from the catalog.
+
+    With `compromised`, old roots cannot be retired until the service CA has another key.
+    """
 
     node: str
+    compromised: bool = False
 
 
 class RotateAuthority(msgspec.Struct, frozen=True, tag="rotate"):

@@ -211,6 +211,11 @@ class SidecarManager:
         is_blocked = bool(taken) and accepted is not None and not bound_keys(accepted).isdisjoint(taken)
         return self.serves(proxy_id) and not is_blocked and proxy_id not in self._collisions
 
+    @property
+    def accepted(self) -> Mapping[str, SidecarConfig]:
+        """The configurations that the workers or the xDS server have accepted, by proxy ID."""
+        return self._delivery.accepted
+
     def sync_state(self, proxy_id: str) -> SyncState:
         """Return whether the workers serve the sidecar's latest configuration."""
         return self._delivery.sync_state({proxy_id: self._wanted.configs.get(proxy_id)})

@@ -70,6 +70,7 @@ class AgentTls(msgspec.Struct, frozen=True):
     datacenters: dict[str, OtherDatacenter] = {}
     create_index: int = 0
     modify_index: int = 0
+    compromised: dict[str, str] = {}  # folded node -> the ID of the service CA's key when the node was revoked
 
     @property
     def guards_servers(self) -> bool:

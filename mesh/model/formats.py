@@ -92,6 +92,7 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "CaRoot.issuer_chain_pem",
     "CaRoot.is_pending",
     "a restore keeps credentials",
+    "AgentTls.compromised",
 )
 
 LEVEL: Final = len(ADDITIONS)

@@ -1,13 +1,15 @@
 """Whether each proxy has the current configuration, as its agent reports it and as the servers see it."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
 
+from mesh.model.ca import CaRoot
 from mesh.model.catalog import Service
 from mesh.model.owners import registered_owner
+from mesh.proxy.sidecar_config import SidecarConfig
 
 SyncState = Literal["synced", "pending", "rejected", "disconnected", "denied"]
 """The state of a proxy relative to its own agent."""
@@ -16,13 +18,15 @@ SYNCED: Final = "synced"
 STALE: Final = "stale"  # the agent is alive, but gets no updates
 AGENT_DOWN: Final = "agent down"
 UNKNOWN: Final = "unknown"  # the agent gets updates or cannot be tracked, and did not report its proxies
+_FORMER: Final = "former"  # in place of a root's ID, for a certificate that the agent no longer has
 
 
 class ProxySync(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of one sidecar or gateway, and the seconds since its configuration was known to be current.
 
     `state` is a string, so that a later release can add values. `age_s` is None if nothing is known. `trusted_roots`
-    has the IDs of the agent's CA roots, and `leaf_roots` of those that signed the certificates of the agent's proxies.
+    has the IDs of the CA roots that the proxy has loaded, and `leaf_roots` of those that signed its certificates or
+    the agent's.
     """
 
     proxy_id: str
@@ -30,7 +34,7 @@ class ProxySync(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str
     state: str
     age_s: float | None = None
-    is_external: bool = False
+    is_external: bool | None = False  # None if unknown: only the agent knows that an Envoy has taken a proxy over
     envoy_versions: tuple[str, ...] = ()
     trusted_roots: tuple[str, ...] = ()  # earlier releases report none
     leaf_roots: tuple[str, ...] = ()
@@ -52,7 +56,7 @@ def unreported(registered: Iterable[Service]) -> Iterator[ProxySync]:
     """Yield what the catalog shows of the proxies of an agent that sent no report."""
     for one in registered:
         if one.kind:
-            is_external = registered_owner(one) == "external"
+            is_external = True if registered_owner(one) == "external" else None
             yield ProxySync(one.service_id, service_of(one), one.kind, UNKNOWN, is_external=is_external)
 
 
@@ -66,6 +70,35 @@ def with_agent(proxy: ProxySync, agent_state: str, agent_age_s: float | None) ->
     return replace(proxy, state=state, age_s=max(ages, default=None))
 
 
+def with_roots(
+    proxy: ProxySync, served: SidecarConfig | None, roots: Iterable[CaRoot], signers: Mapping[str, str]
+) -> ProxySync:
+    """Add the roots of the configuration that a proxy serves, since it counts as synced while it loads another.
+
+    `signers` has the ID of the root that signed each of the agent's current leaf certificates, by their PEM.
+    """
+    if served is None:
+        return proxy
+    ids = {root.root_cert_pem: root.root_id for root in roots}
+    identities = (chain.identity for listener in served.gateway for chain in listener.chains)
+    leaves = (served.certificate_chain_pem, *(one.leaf.chain_pem for one in identities if one is not None))
+    return replace(
+        proxy,
+        trusted_roots=tuple(ids.get(pem, _FORMER) for pem in served.trust_roots_pem),
+        leaf_roots=tuple(sorted({signers.get(pem, _FORMER) for pem in (*leaves, *signers)})),
+    )
+
+
+def trusting_others(nodes: Iterable[NodeProxies], root_ids: Collection[str]) -> dict[str, str]:
+    """Return, by node, a proxy that may still trust a CA root other than these."""
+    return {
+        one.node: f"{proxy.proxy_id} still trusts an old root; see `mesh proxy-status`"
+        for one in nodes
+        for proxy in one.proxies
+        if any(root_id not in root_ids or proxy.state == "pending" for root_id in proxy.trusted_roots)
+    }
+
+
 def behind_root(nodes: Iterable[NodeProxies], root_id: str, *, signing: bool) -> dict[str, str]:
     """Return, by node, why a proxy may not trust a CA root yet or, with `signing`, may have a leaf from another."""
 
@@ -75,7 +108,7 @@ def behind_root(nodes: Iterable[NodeProxies], root_id: str, *, signing: bool) ->
         if not proxy.trusted_roots:
             return "its agent does not report its certificates; upgrade it"
         if root_id not in proxy.trusted_roots:
-            return "its agent has not received the new root"
+            return "its proxies have not received the new root"
         if signing and any(one != root_id for one in proxy.leaf_roots):
             return "a service has not renewed its certificate; if this lasts, see the agent's log"
         return ""

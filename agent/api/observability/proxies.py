@@ -1,7 +1,7 @@
 """/v1/mesh/proxies: all sidecars and gateways of a datacenter, with the age of their configuration. Not in Consul."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from agent.api.common.family import filtered_header
 from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, Route, json_response
@@ -17,7 +17,7 @@ class ProxyRow(TypedDict):
     ProxyId: str
     Service: str
     Kind: str
-    Owner: Owner
+    Owner: Owner | Literal["unknown"]
     EnvoyVersions: tuple[str, ...]
     State: str
     AgeSeconds: float | None
@@ -73,7 +73,7 @@ def _row(node: str, proxy: ProxySync) -> ProxyRow:
         "ProxyId": proxy.proxy_id,
         "Service": proxy.service,
         "Kind": proxy.kind,
-        "Owner": "external" if proxy.is_external else "worker",
+        "Owner": "unknown" if proxy.is_external is None else "external" if proxy.is_external else "worker",
         "EnvoyVersions": proxy.envoy_versions,
         "State": proxy.state,
         "AgeSeconds": None if proxy.age_s is None else round(proxy.age_s, 1),

@@ -100,6 +100,7 @@ class AgentTlsApi:
                 "PUT",
                 "/v1/operator/tls/revoke/:node",
                 self._revoke,
+                query=("compromised",),
                 summary="Revoke the certificates of a node, and remove it from the catalog",
                 answer=TlsStatus,
             ),
@@ -147,7 +148,7 @@ class AgentTlsApi:
         return json_response(_status(await self._operate(request.token, action)))
 
     async def _revoke(self, request: ApiRequest) -> ApiResponse:
-        action = RevokeAgent(request.capture("node", "Missing node name"))
+        action = RevokeAgent(request.capture("node", "Missing node name"), request.params.has("compromised"))
         return json_response(_status(await self._operate(request.token, action)))
 
     async def _tokens(self, request: ApiRequest) -> ApiResponse:

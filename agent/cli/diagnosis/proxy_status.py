@@ -34,4 +34,4 @@ def proxy_status(*, unsynced: bool, output_format: str, **_: object) -> None:
 
 
 def _program(proxy: Proxy) -> str:
-    return f"Envoy {','.join(proxy.envoy_versions)}".strip() if proxy.owner == "external" else "worker"
+    return f"Envoy {','.join(proxy.envoy_versions)}".strip() if proxy.owner == "external" else proxy.owner

@@ -123,7 +123,7 @@ def rotate(*, forget: bool, **_: object) -> None:
 def revoke(*, node: str, compromised: bool = False, **_: object) -> None:
     """Revoke the certificates of a node, and remove it and its services from the catalog."""
     api = connect()
-    found = api.put(f"{TLS}/revoke/{segment(node)}")
+    found = api.put(f"{TLS}/revoke/{segment(node)}", {"compromised": ""} if compromised else None)
     assert isinstance(found, dict)
     click.echo(f"The certificates of {node} are revoked. It needs a join token to rejoin.")
     if not found["Required"]:

@@ -74,6 +74,13 @@ def retire_roots(api: Api, *, force: bool = False, wait_s: int = WAIT_S) -> None
     """Remove the old roots once no proxy needs them, or exit with the nodes that still do."""
     _put_when_ready(api, "/v1/connect/ca/retire", {"Force": force}, wait_s, "retire")
     click.echo("The old roots are no longer trusted.")
+    listed = api.aside("/v1/mesh/proxies")
+    rows = listed["Proxies"] if isinstance(listed, dict) else None
+    if not (isinstance(rows, list) and all(isinstance(one, dict) and one["Owner"] == "worker" for one in rows)):
+        click.echo(
+            "Callers with an old certificate keep their open connections to an Envoy until its --drain-time-s has "
+            "passed. To end them now, restart the Envoys that `mesh proxy-status` lists."
+        )
 
 
 def _put_when_ready(api: Api, path: str, body: Json, wait_s: int, command: str) -> None:

@@ -10,8 +10,9 @@ from mesh.ca import authority
 from mesh.ca.leaf import check_issued, create_csr, pem_to_der
 from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, OutcomeUnknown, Refused
+from mesh.model.agent_tls import AgentTls
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig
-from mesh.model.command import COMMAND_CODEC, Rejected
+from mesh.model.command import COMMAND_CODEC, AgentTlsSet, Rejected
 from mesh.model.query import GetCaConfig, GetCaRoots, answer_codec
 from mesh.names import agent_spiffe_id, server_spiffe_id, service_spiffe_id
 from mesh.proxy.sync_status import NodeProxies, ProxySync
@@ -404,5 +405,21 @@ async def test_old_roots_are_retired_once_no_proxy_has_a_certificate_from_them()
     old, new = both = server.roots().roots
     assert "n1" in await server.authority.retire_old_roots(proxies_with(lambda: both, lambda: [old]))
     assert server.roots().roots == both
-    assert not await server.authority.retire_old_roots(proxies_with(lambda: both, lambda: [new]))
-    assert [(root.root_id, root.intermediate_certs_pem) for root in server.roots().roots] == [(new.root_id, ())]
+    for _ in range(2):
+        assert (
+            "still trusts" in (await server.authority.retire_old_roots(proxies_with(lambda: both, lambda: [new])))["n1"]
+        )
+        assert [(root.root_id, root.intermediate_certs_pem) for root in server.roots().roots] == [(new.root_id, ())]
+    assert not await server.authority.retire_old_roots(proxies_with(lambda: [new], lambda: [new]))
+
+
+async def test_no_root_is_retired_while_a_compromised_node_has_certificates_from_the_active_one():
+    server = await under_company()
+    before, key = server.roots(), server.fsm.store.signing_root().signing_key_id
+    await server.apply(AgentTlsSet(AgentTls(compromised={"h3": key}), cas_index=0))
+    with pytest.raises(Refused, match=r"node h3 .*ca import"):
+        await server.authority.retire_old_roots(None)
+    assert server.roots() == before
+    await server.authority.renew(self_signed=True)
+    assert not await server.authority.retire_old_roots(None)
+    assert len(server.roots().roots) == 1

@@ -7,7 +7,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.diagnostics import Diagnostics
-from agent.gossip.servers import VERSION_TAG
+from agent.gossip.servers import PIN_TAG, VERSION_TAG
+from agent.rpc.calls import AgentTlsCall, RevokeAgent
 from agent.rpc.diagnostics_calls import DiagnosticsCall
 from agent.rpc.proxy_status_calls import ProxyStatusCall
 from agent.rpc.traffic_calls import EdgesGatherCall
@@ -97,6 +98,8 @@ async def test_an_agent_that_is_cut_off_is_listed_from_what_the_servers_know(nur
         states = {"pay-proxy": "denied", "api-proxy": "stale"}
         found = await listed(healthy.backend, states | {"web-proxy": "synced"}, ("c2",))
         ages_s = {proxy.proxy_id: proxy.age_s for one in found.nodes for proxy in one.proxies}
+        owners = {proxy.proxy_id: proxy.is_external for one in found.nodes for proxy in one.proxies}
+        assert owners == {"web-proxy": False, "pay-proxy": True, "api-proxy": None}
         assert ages_s["web-proxy"] < 60 <= ages_s["api-proxy"] < ages_s["pay-proxy"]
         former = await cluster.wait_for_leader()
         assert 'mesh_stale_agent_age_seconds{agent="c2"}' in former.cluster._metrics.prometheus_text()
@@ -115,6 +118,19 @@ async def test_the_proxies_of_a_failed_agent_are_listed_and_it_is_not_stale():
         await client.kill()
         await pass_a_minute(server)
         await listed(server.backend, {"api-proxy": "agent down"})
+
+
+async def test_a_revoked_agent_is_not_stale():
+    async with world(expect=1) as cluster:
+        server, client = await cluster.start_server("s1"), await connected(cluster, "c1")
+        await until(lambda: "c1" in server.cluster.store.agent_keys.rows)
+        await until(lambda: all(PIN_TAG in one.tags for one in server.cluster.gossip.members()))
+        await cut_off(client)
+        await until(lambda: not server.cluster.subscriptions.stream_ages_s())
+        await pass_a_minute(server)
+        await listed(server.backend, {}, ("c1",))
+        await server.backend.ask(AgentTlsCall(RevokeAgent("c1")))
+        await listed(server.backend, {})
 
 
 @pytest.mark.parametrize("older", ["client", "server"])

@@ -13,7 +13,8 @@ from mesh.ca.rotation import with_new_root, with_pending_root, without_old_roots
 from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, Refused
 from mesh.names import service_spiffe_id
-from mesh.proxy.sync_status import NodeProxies, ProxySync, behind_root
+from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxy.sync_status import NodeProxies, ProxySync, behind_root, trusting_others, with_roots
 from tests.support.credentials.certificates import CLUSTER_ID, KEY, NOW_S, TRUST_DOMAIN
 from tests.support.credentials.company_ca import DAY_S, CompanyCa
 
@@ -129,3 +130,18 @@ def test_a_node_is_ready_only_if_all_its_proxies_are_known_to_be():
     nodes = [NodeProxies(node, (ready, replace(ready, **fields))) for node, fields in changes.items()]
     assert behind_root(nodes, "new", signing=True).keys() == changes.keys() - {"ready"}
     assert behind_root(nodes, "new", signing=False).keys() == changes.keys() - {"ready", "old leaf"}
+
+
+def test_a_proxy_that_counts_as_synced_is_not_ready_until_it_has_loaded_the_certificates():
+    new, synced = new_root(6), ProxySync("p", "web", "connect-proxy", "synced")
+
+    def report(leaf, trusted, roots):
+        served = SidecarConfig("p", "web", "dc1", "", "", leaf, "", tuple(one.root_cert_pem for one in trusted))
+        return [NodeProxies("n1", (with_roots(synced, served, roots, {"new leaf": new.root_id}),))]
+
+    both = (ACTIVE, new)
+    assert behind_root(report("old leaf", (ACTIVE,), both), new.root_id, signing=False)
+    assert behind_root(report("old leaf", both, both), new.root_id, signing=True)
+    assert not behind_root(report("new leaf", both, both), new.root_id, signing=True)
+    assert trusting_others(report("new leaf", both, (new,)), {new.root_id})
+    assert not trusting_others(report("new leaf", (new,), (new,)), {new.root_id})

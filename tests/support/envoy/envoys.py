@@ -20,7 +20,8 @@ SETTINGS = {"ports": {"grpc": GRPC_PORT}}  # for agents without -dev
 class Envoy:
     """The Envoy of one service instance or gateway."""
 
-    def __init__(self, agent: AgentProcess, instance: str, folder: Path, token: str = "") -> None:
+    def __init__(self, agent: AgentProcess, instance: str, folder: Path, token: str = "", drain_s: int = 1) -> None:
+        self._drain_s = drain_s
         query = f"?token={token}" if token else ""
         registered = json.loads(agent.get(f"/v1/agent/service/{instance}{query}"))
         self.agent, self.proxy_id = agent, instance if registered.get("Kind") else f"{instance}-sidecar-proxy"
@@ -37,7 +38,8 @@ class Envoy:
         self.start()
 
     def start(self) -> None:
-        flags = ["--concurrency", "1", "--log-level", "warning", "--disable-hot-restart", "--drain-time-s", "1"]
+        flags = ["--concurrency", "1", "--log-level", "warning", "--disable-hot-restart"]
+        flags += ["--drain-time-s", str(self._drain_s)]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(["envoy", "-c", str(self._bootstrap), *flags], stdout=log, stderr=log)
 
@@ -88,12 +90,13 @@ class Envoys:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.running: dict[Instance, Envoy] = {}
+        self.drain_s = 1  # so short that Envoy closes connections without asking their callers to leave
 
     def start(self, instances: Iterable[Instance], token: str = "") -> None:
         """Start an Envoy for each of these instances that has none."""
         for one in instances:
             if one not in self.running:
-                self.running[one] = Envoy(*one, self._folder, token)
+                self.running[one] = Envoy(*one, self._folder, token, self.drain_s)
 
     def wait_ready(self) -> None:
         for envoy in self.running.values():
