@@ -175,6 +175,7 @@ class Agent:
         self._reload_error = ""  # of the latest reload
         self._is_built = trio.Event()  # set once every reloadable component exists
         self.metrics = Metrics(runtime.unix_time_s, _metric_names(config.telemetry))
+        self.metrics.gauge("mesh.reload.failed", lambda: float(bool(self._reload_error)))
         self._stop_asked = trio.Event()
         self._has_left = False
         self._rejoins = False  # keep the peer list after a graceful leave, to rejoin at the next start
@@ -433,22 +434,23 @@ class Agent:
         with suppress(MeshError):  # `reload` has logged it
             await self.reload()
 
-    async def reload(self) -> None:
-        """Reload the configuration, and log the changed keys that need a restart.
+    async def reload(self) -> str:
+        """Reload the configuration. Log and return a notice about the changed keys that need a restart, or "".
 
         Raises ConfigError if the new configuration is invalid.
         """
         await self._is_built.wait()
         async with self._reloading:
             try:
-                await self._reload()
+                notice = await self._reload()
             except MeshError as error:
                 self._reload_error = str(error)
                 _LOG.error("the configuration was not reloaded: %s", error)
                 raise
             self._reload_error = ""
+            return notice
 
-    async def _reload(self) -> None:
+    async def _reload(self) -> str:
         self._output.reopen()
         new = await trio.to_thread.run_sync(self._load_again)
         watches = configured_watches(new.watches)
@@ -469,9 +471,11 @@ class Agent:
         self.metrics.names.filter(new.telemetry.prefix_filter, default=new.telemetry.filter_default)
         _log_notices(new)
         waiting = needs_restart(self._config, new)
-        if waiting:
-            _LOG.warning("these changed keys take effect only after a restart: %s", ", ".join(waiting))
+        notice = f"these changed keys take effect only after a restart: {', '.join(waiting)}" if waiting else ""
+        if notice:
+            _LOG.warning("%s", notice)
         _LOG.info("configuration reloaded")
+        return notice
 
     # -- startup banner
 

@@ -123,7 +123,7 @@ class Api:
         events: UserEvents,
         *,
         request_leave: Callable[[], Awaitable[None]],
-        reload: Callable[[], Awaitable[None]],
+        reload: Callable[[], Awaitable[str]],
         reload_error: Callable[[], str] = str,
     ) -> tuple[Route, ...]:
         """Return all routes of the HTTP API, with ACL checks applied.

@@ -1,7 +1,8 @@
 """Reloads for service managers. Like SIGHUP they need no ACL token, but the caller gets the result.
 
 The agent listens on an abstract Unix socket that is named after its process ID. It serves root and its own user, who
-could also send the signal. A connection is the request, and the response is `ok` or an error message.
+could also send the signal. A connection is the request, and the response is an error message, or `ok` with any
+notice.
 """
 
 import contextlib
@@ -20,14 +21,14 @@ _LOG = logging.getLogger("mesh.agent")
 TIMEOUT_S = 80.0  # below systemd's default of 90 s
 RESPONSE_BYTES_MAX = 16_384  # fits into the socket's buffer, so that sending never waits
 _ACCEPT_PAUSE_S = 1.0
-_RELOADED = b"ok"
+_RELOADED = b"ok\n"
 
 
 def _address(pid: int) -> str:
     return f"\0mesh-reload-{pid}"
 
 
-async def serve_reloads(reload: Callable[[], Awaitable[None]]) -> None:
+async def serve_reloads(reload: Callable[[], Awaitable[str]]) -> None:
     """Call `reload` for each request, one at a time, until cancelled."""
     with trio.socket.socket(socket.AF_UNIX) as listener:
         try:
@@ -48,18 +49,20 @@ async def serve_reloads(reload: Callable[[], Awaitable[None]]) -> None:
                     await connection.send(response[:RESPONSE_BYTES_MAX])
 
 
-async def _respond(user: int, reload: Callable[[], Awaitable[None]]) -> bytes:
+async def _respond(user: int, reload: Callable[[], Awaitable[str]]) -> bytes:
     if user not in (0, os.geteuid()):
         return b"permission denied: run this as root or as the agent's user"
     try:
-        await reload()
+        return _RELOADED + (await reload()).encode()
     except MeshError as error:
         return str(error).encode(errors="replace")
-    return _RELOADED
 
 
-def request_reload(pid: int) -> None:
-    """Reload the agent with this process ID. Raises Refused if the reload fails, and Unreachable without a result."""
+def request_reload(pid: int) -> str:
+    """Reload the agent with this process ID, and return its notice or "".
+
+    Raises Refused if the reload fails, and Unreachable without a result.
+    """
     with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(TIMEOUT_S)
         try:
@@ -69,5 +72,6 @@ def request_reload(pid: int) -> None:
             response = b""
     if not response:
         raise Unreachable(f"process {pid} did not respond: it is not a running agent of release 0.4 or later")
-    if response != _RELOADED:
+    if not response.startswith(_RELOADED):
         raise Refused(f"the configuration was not reloaded: {response.decode(errors='replace')}")
+    return response.removeprefix(_RELOADED).decode(errors="replace")

@@ -65,6 +65,14 @@ groups:
 
   - name: mesh-cluster
     rules:
+      # Without targets, no other alert can fire.
+      - alert: NoTargets
+        expr: absent(up{job="mesh"})
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: Prometheus has discovered no Mesh agent
+          description: Check that its local agent is running, and that the discovery token is valid. Its log has the error.
       - alert: AgentDown
         expr: up{job="mesh"} == 0
         for: 2m
@@ -192,3 +200,10 @@ groups:
         annotations:
           summary: 'A proxy worker on {{ $labels.node }} was restarted'
           description: "Its connections broke. The agent's log and worker.log have the reason."
+      - alert: ReloadFailed
+        expr: mesh_reload_failed == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: 'The agent on {{ $labels.node }} could not reload its configuration'
+          description: 'It uses the earlier one, and may not start again. Run `mesh check` on that host.'

@@ -8,13 +8,15 @@ rule_files:
 
 scrape_configs:
   - job_name: mesh
-    # With ACLs, set a token with agent:read.
-    # authorization:
-    #   credentials_file: /etc/prometheus/mesh-token
+    # authorization: {credentials: SCRAPE_TOKEN}  # with ACLs
     consul_sd_configs:
       - server: 127.0.0.1:8500
-        # token: ...  # with ACLs: node:read and service:read
+        # token: DISCOVER_TOKEN  # with ACLs
     relabel_configs:
+      # Only an agent sets this metadata. Other nodes are external hosts, which must not receive the token.
+      - source_labels: [__meta_consul_metadata_consul_version]
+        regex: .+
+        action: keep
       # Merge a host's services into one target: its agent exports the metrics of all local sidecars.
       - source_labels: [__meta_consul_address]
         target_label: __address__

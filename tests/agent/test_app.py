@@ -341,6 +341,10 @@ def test_a_reload_by_process_id_needs_no_token_and_reports_its_failure(tmp_path)
         done = subprocess.run([sys.executable, "-m", "agent", *arguments], capture_output=True, text=True)
         return done.returncode, done.stdout + done.stderr
 
+    def failed_gauge():
+        gauges = json.loads(agent.get("/v1/agent/metrics?token=root"))["Gauges"]
+        return next(one["Value"] for one in gauges if one["Name"].endswith("reload.failed"))
+
     def diagnosis():
         return mesh("check", f"-http-addr={agent.address}:8500", "-token=root")[1]
 
@@ -351,8 +355,14 @@ def test_a_reload_by_process_id_needs_no_token_and_reports_its_failure(tmp_path)
         status, output = mesh("reload", f"-pid={agent.running.pid}")
         assert (status, str(file) in output) == (1, True)
         wait_until(lambda: "the latest reload failed" in diagnosis())
+        assert failed_gauge() == 1
+        file.write_text(json.dumps(json.loads(valid) | {"ports": {"metrics": 8506}}))
+        for flags in ((f"-pid={agent.running.pid}",), (f"-http-addr={agent.address}:8500", "-token=root")):
+            status, output = mesh("reload", *flags)
+            assert (status, "only after a restart: ports" in output) == (0, True)
         file.write_text(valid)
-        assert mesh("reload", f"-pid={agent.running.pid}")[0] == 0
+        assert mesh("reload", f"-pid={agent.running.pid}") == (0, "Configuration reload triggered\n")
+        assert failed_gauge() == 0
         assert "the latest reload failed" not in diagnosis()
         assert "not a running agent" in mesh("reload", f"-pid={os.getppid()}")[1]
     finally:

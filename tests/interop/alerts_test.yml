@@ -359,3 +359,35 @@ tests:
             exp_annotations:
               summary: The servers in dc1 have diverged
               description: They computed different states from the same log. Replace the server that has stopped.
+
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mesh", node="host-1"}'
+        values: _x10 1x10
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: NoTargets
+        exp_alerts:
+          - exp_labels: {severity: page, job: mesh}
+            exp_annotations:
+              summary: Prometheus has discovered no Mesh agent
+              description: Check that its local agent is running, and that the discovery token is valid. Its log has the error.
+      - eval_time: 15m
+        alertname: NoTargets
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
+      - series: 'mesh_reload_failed{node="host-1"}'
+        values: 1x10 0x10
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: ReloadFailed
+        exp_alerts:
+          - exp_labels: {severity: ticket, node: host-1}
+            exp_annotations:
+              summary: The agent on host-1 could not reload its configuration
+              description: It uses the earlier one, and may not start again. Run `mesh check` on that host.
+      - eval_time: 15m
+        alertname: ReloadFailed
+        exp_alerts: []

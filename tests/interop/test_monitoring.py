@@ -1,6 +1,8 @@
 """examples/monitoring with the real programs: Prometheus finds the agents and has what the dashboard and alerts ask."""
 
 import json
+import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -13,15 +15,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.commands import run_mesh
 from tests.support.agents.meshed_cluster import ECHO_PORT, TO_API, TO_ECHO, Meshed, meshed
-from tests.support.agents.processes import wait_until
-from tests.support.host.loopback import free_ports
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.host.needs import needs
 from tests.support.peers.socket_peers import Application, Load
 
 _HERE = Path(__file__).parent
 _MONITORING = _HERE.parents[1] / "examples" / "monitoring"
 _PROMETHEUS = _HERE.parents[1] / ".tools/prometheus/bin/prometheus"  # Debian's lacks Consul service discovery
+_ROOT_TOKEN = "0b6e1c1e-52c7-4f0a-8f43-6d2a9c7e5b10"
 _QUIET = ("mesh_target_unserved_total", "== 0")  # what is empty, or 0, while all is well
 
 
@@ -80,13 +84,25 @@ class Prometheus:
         return {target["labels"]["node"]: target["health"] for target in found}
 
 
+def _with_tokens(config: str, agent: AgentProcess) -> str:
+    """Run the README's ACL commands, and put their tokens into the commented-out lines of the configuration."""
+    for command in re.findall(r"^mesh (acl .*)", (_MONITORING / "README.md").read_text(), re.MULTILINE):
+        made = json.loads(run_mesh(agent, *shlex.split(command), "-format=json", token=_ROOT_TOKEN).stdout)
+        if "SecretID" in made:
+            placeholder = f"{made['Policies'][0]['Name'].upper()}_TOKEN"
+            config, count = re.subn(rf"# (.*){placeholder}", rf"\g<1>{made['SecretID']}", config)
+            assert count == 1
+    assert "_TOKEN" not in config
+    return config
+
+
 @contextmanager
-def prometheus(folder: Path, agent: str) -> Iterator[Prometheus]:
-    """With the example's configuration, asking that agent, and more often."""
+def prometheus(folder: Path, agent: AgentProcess) -> Iterator[Prometheus]:
+    """Run Prometheus with the example's configuration for a cluster with ACLs, at shorter intervals."""
     folder.mkdir()
     shutil.copy(_MONITORING / "alerts.yml", folder)
-    text = (_MONITORING / "prometheus.yml").read_text()
-    (folder / "prometheus.yml").write_text(text.replace("127.0.0.1:8500", agent).replace(": 15s", ": 1s"))
+    text = _with_tokens((_MONITORING / "prometheus.yml").read_text(), agent)
+    (folder / "prometheus.yml").write_text(text.replace("127.0.0.1", agent.address).replace(": 15s", ": 1s"))
     (port,) = free_ports(1)
     flags = (
         f"--config.file={folder / 'prometheus.yml'}",
@@ -109,17 +125,23 @@ def _expressions() -> list[str]:
 
 @pytest.mark.skipif(not _PROMETHEUS.exists(), reason="needs `.ci/install prometheus`")
 def test_prometheus_finds_every_agent_and_the_dashboard_has_what_it_shows(tmp_path: Path) -> None:
-    settings = {"ports": {"metrics": 8506}}
+    tokens = {"initial_management": _ROOT_TOKEN, "default": _ROOT_TOKEN}  # the default is for the test's own requests
+    acl = {"enabled": True, "default_policy": "deny", "tokens": tokens}
+    settings = {"ports": {"metrics": 8506}, "acl": acl, "default_intention_policy": "allow"}
     with socket.create_server(("127.0.0.1", 0)) as collector:  # it takes spans, and says nothing
         environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.getsockname()[1]}"}
         with (
             meshed(tmp_path, settings=settings, environment=environment) as world,
-            prometheus(tmp_path / "prometheus", f"{world.web.address}:8500") as server,
+            prometheus(tmp_path / "prometheus", world.web) as server,
             Load(world.web.address, TO_API, requests_per_s=50) as load,
         ):
             load.wait(20)
+            external = {"Node": "external", "Address": loopback_address(), "Service": {"Service": "api", "Port": 80}}
+            world.web.put("/v1/catalog/register", external)
             every = {agent.name: "up" for agent in world.cluster.agents}
             wait_until(lambda: server.targets() == every, why=lambda: str(server.targets()))
+            wait_until(lambda: "external" in str(server.ask("targets")["droppedTargets"]))
+            assert server.targets().keys() == every.keys()
             for expression in _expressions():
                 if not any(word in expression for word in _QUIET):
                     wait_until(lambda asked=expression: server.ask("query", query=asked)["result"])
@@ -141,7 +163,7 @@ def _faults_raise_alerts(world: Meshed, server: Prometheus) -> None:
             connection.recv(1)
         return "ServiceConnectionsFail" in alerts()
 
-    assert not alerts() & {"ServiceConnectionsFail", "WorkerRestarts", "CertificateExpires", "AgentStale"}
+    assert not alerts() & {"NoTargets", "ServiceConnectionsFail", "WorkerRestarts", "CertificateExpires", "AgentStale"}
     world.echo.stop()
     wait_until(connection_fails, why=lambda: str(server.ask("query", query="mesh_target_tcp_failures_total")))
     world.echo = Application(world.api_on[-1].address, ECHO_PORT, kind="tcp")

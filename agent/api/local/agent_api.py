@@ -10,6 +10,7 @@ from agent.api.common import answers
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filtered
 from agent.api.common.shapes import JsonObject, coordinate_shape
+from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
 from agent.api.local.host_facts import HostFacts, host_facts
 from agent.config import AgentConfig
@@ -163,7 +164,7 @@ class AgentApi:
         examples: Callable[[], Mapping[str, Example]] = dict,
         server_statistics: Callable[[], Statistics],
         request_leave: Callable[[], Awaitable[None]],
-        reload: Callable[[], Awaitable[None]],
+        reload: Callable[[], Awaitable[str]],
         xds_ports: Callable[[], tuple[int, int]] = lambda: (-1, -1),
         remove_datacenter: Callable[[str, str], Awaitable[bool]] | None = None,
     ) -> None:
@@ -236,7 +237,9 @@ class AgentApi:
                 summary="Join a cluster through the agent at an address",
             ),
             Route("PUT", "/v1/agent/leave", self._leave, summary="Leave the cluster gracefully and stop the agent"),
-            Route("PUT", "/v1/agent/reload", self._reload, summary="Reload the agent's configuration"),
+            Route(
+                "PUT", "/v1/agent/reload", self._reload, headers=(WARNING,), summary="Reload the agent's configuration"
+            ),
             Route(
                 "PUT",
                 "/v1/agent/force-leave/:node",
@@ -360,8 +363,8 @@ class AgentApi:
 
     async def _reload(self, request: ApiRequest) -> ApiResponse:
         del request
-        await self._reload_configuration()
-        return empty_response()
+        notice = await self._reload_configuration()
+        return ApiResponse(headers=warning_headers("reload", [notice] if notice else ()))
 
     async def _force_leave(self, request: ApiRequest) -> ApiResponse:
         gossip = self._pool(request)

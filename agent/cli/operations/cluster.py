@@ -4,7 +4,7 @@ import re
 
 import click
 
-from agent.cli.common.client import CallFailed, Json, connect, segment
+from agent.cli.common.client import CallFailed, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.security.agent_tls import tell_if_open
@@ -111,14 +111,15 @@ def leave(**_: object) -> None:
 )
 @api_flags
 def reload(pid: int | None, **_: object) -> None:
-    """Reload the agent's configuration. The agent logs the changed keys that need a restart."""
+    """Reload the agent's configuration, and print the changed keys that need a restart."""
     if pid is None:
-        connect().put("/v1/agent/reload")
+        print_warnings(connect().call("PUT", "/v1/agent/reload"))
     else:
         from agent.system.reload_requests import request_reload  # imports Trio, which the other commands do not need
 
         try:
-            request_reload(pid)
+            if notice := request_reload(pid):
+                click.echo(f"Note: {notice}", err=True)
         except MeshError as error:
             raise CallFailed(str(error)) from error
     click.echo("Configuration reload triggered")
