@@ -1,7 +1,7 @@
 """The leader's task that keeps the catalog in line with gossip membership.
 
 It registers each member as a node and each server as an instance of the `consul` service, and sets the serfHealth check
-of a failed member to critical.
+of a failed member to critical. It also deletes the ACL tokens of the gateways on nodes that are gone.
 """
 
 import logging
@@ -15,13 +15,14 @@ from msgspec.structs import replace
 from agent.ca.node_names import is_revoked
 from agent.gossip.servers import PIN_TAG, parse_server
 from agent.system.turn import Turn
+from mesh.acl.gateway_tokens import gateway_tokens
 from mesh.anti_entropy import same_service
 from mesh.errors import MeshError, NotLeader, OutcomeUnknown
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
 from mesh.gossip.members import Member
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatus
-from mesh.model.command import Command, Deregister, Register
+from mesh.model.command import AclDelete, Command, Deregister, Register
 from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes
 from mesh.names import fold
 from mesh.state import queries
@@ -36,6 +37,10 @@ RETRY_INTERVAL_S = 1.0
 UNKNOWN_NODE_GRACE_S = 300.0
 # After this long, a server knows all gossip members. A node that is not among them (as after a restore) is down.
 SETTLED_S = 60.0
+# A node that gossip forgot without a leave may be behind a partition, or not have joined a rebuilt cluster yet. Its
+# gateways would not recover without their tokens.
+LOST_NODE_TOKENS_S = 72 * 3600.0
+TOKENS_AT_ONCE_MAX = 256
 
 ALIVE_OUTPUT = "Agent alive and reachable"  # Consul's texts, which clients and dashboards match
 FAILED_OUTPUT = "Agent not live or unreachable"
@@ -74,6 +79,7 @@ class CatalogReconciler:
         self._own_name = own_name
         self._settled_at = trio.current_time() + SETTLED_S
         self._unknown_since: dict[str, float] = {}
+        self._tokens_end_at: dict[str, float] = {}  # by the folded name of a node that gossip no longer lists
         self._pending: dict[str, Member | None] = {}  # member name -> latest state; None if reaped
         self._event_arrived = trio.Event()
 
@@ -84,6 +90,8 @@ class CatalogReconciler:
                 self._pending[member.name] = member
             case MemberReaped(member):
                 self._pending[member.name] = None
+                if member.status == "left":  # not at the leave itself, which is also how a client agent restarts
+                    self._tokens_end_at[fold(member.name)] = trio.current_time() + UNKNOWN_NODE_GRACE_S
             case _:
                 return
         self._event_arrived.set()
@@ -91,6 +99,7 @@ class CatalogReconciler:
     async def run(self) -> None:
         """Update the catalog after each gossip event, and compare it with all members every minute, until cancelled."""
         self._pending.clear()  # left from an earlier term; the first full pass covers them
+        self._tokens_end_at.clear()
         full_pass_at = -math.inf
         while True:
             self._event_arrived = trio.Event()
@@ -140,6 +149,20 @@ class CatalogReconciler:
             await turn.share()
         known = {fold(member.name) for member in members}
         await self._forget_unknown(known)
+        await self._delete_gateway_tokens()
+
+    async def _delete_gateway_tokens(self) -> None:
+        """Delete the gateways' tokens of the nodes that gossip has not listed for long enough."""
+        now, known = trio.current_time(), {fold(member.name) for member in self._members()}
+        nodes = {token.accessor: fold(scope.node) for token, scope in gateway_tokens(self._store.acl)}
+        ends_at = {
+            node: self._tokens_end_at.get(node, now + LOST_NODE_TOKENS_S) for node in set(nodes.values()) - known
+        }
+        self._tokens_end_at = ends_at
+        due = [accessor for accessor, node in nodes.items() if ends_at.get(node, math.inf) <= now][:TOKENS_AT_ONCE_MAX]
+        if due:
+            _LOG.info("deleting the ACL tokens of %d gateways, whose nodes are no longer members", len(due))
+            await self._commit(AclDelete("token", tuple(due)))
 
     async def reconcile(self, member: Member) -> None:
         """Register a live gossip member in the catalog, mark a failed one critical, or remove one that has left.

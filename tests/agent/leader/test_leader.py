@@ -11,16 +11,25 @@ from msgspec.structs import replace
 from agent.cluster import bootstrap, departure
 from agent.gossip.servers import PIN_TAG
 from agent.leader import duties
-from agent.leader.catalog import ALIVE_OUTPUT, FAILED_OUTPUT, SETTLED_S, UNKNOWN_NODE_GRACE_S, CatalogReconciler
+from agent.leader.catalog import (
+    ALIVE_OUTPUT,
+    FAILED_OUTPUT,
+    LOST_NODE_TOKENS_S,
+    SETTLED_S,
+    UNKNOWN_NODE_GRACE_S,
+    CatalogReconciler,
+)
 from agent.leader.voters import PROMOTION_INTERVAL_S
 from mesh.ca.agents import LEAF_LIFE_S
 from mesh.errors import MeshError
 from mesh.gossip.config import TEST
+from mesh.gossip.events import MemberReaped
 from mesh.gossip.members import Member
+from mesh.model.acl import AclToken, GatewayScope
 from mesh.model.agent_tls import AgentKey, AgentTls
 from mesh.model.catalog import Node
 from mesh.model.check import Check
-from mesh.model.command import COMMAND_CODEC, AgentKeySet, Deregister, KvDelete, KvSet, Register
+from mesh.model.command import COMMAND_CODEC, AclSet, AgentKeySet, Deregister, KvDelete, KvSet, Register
 from mesh.model.query import GetCaRoots, GetNodeServices, ListNodeChecks, ListNodes, ReadOptions
 from mesh.raft.messages import HeartbeatRequest, decode_message, encode_message
 from mesh.state import queries
@@ -403,6 +412,31 @@ async def test_a_node_that_gossip_forgot_goes_only_after_a_while(autojump_clock)
     await trio.sleep(UNKNOWN_NODE_GRACE_S + 1)
     await catalog.reconciler.reconcile_all()
     assert catalog.names() == ["s1"]
+
+
+async def test_a_gateways_token_is_deleted_once_its_node_is_gone_for_good(autojump_clock):
+    members = {name: member(name, "left") for name in ("Gone", "restarting", "returns")} | {
+        "lost": member("lost", "failed")
+    }
+    catalog = Catalog(SERVER, *members.values())
+    await catalog.commit(AclSet(AclToken("operator", "operator-secret")))
+    for name in members:
+        await catalog.commit(
+            AclSet(AclToken(name, f"{name}-secret", gateway=GatewayScope(name, "edge", "api-gateway")))
+        )
+
+    async def tokens_after(seconds):
+        await trio.sleep(seconds)
+        await catalog.reconciler.reconcile_all()
+        return {accessor for accessor, _ in catalog.store.acl.of_kind("token")}
+
+    catalog.members = (SERVER, members["restarting"])
+    for name in ("Gone", "returns", "lost"):
+        catalog.reconciler.handle_event(MemberReaped(members[name]))
+    assert await tokens_after(1) == {"operator", *members}
+    catalog.members += (member("returns"),)
+    assert await tokens_after(UNKNOWN_NODE_GRACE_S) == {"operator", "restarting", "returns", "lost"}
+    assert await tokens_after(LOST_NODE_TOKENS_S) == {"operator", "restarting", "returns"}
 
 
 async def test_a_node_that_gossip_does_not_know_is_critical_once_the_pool_is_known(autojump_clock):
