@@ -146,6 +146,11 @@ class Redirection(msgspec.Struct, frozen=True, kw_only=True):
         is_selected = user_id in self.only_users if self.only_users else user_id not in self.excluded_users
         return bool(self.outbound_port) and is_selected
 
+    def redirected_ports(self, user_id: int, ports: Iterable[int]) -> list[int]:
+        """Return those of the destination `ports` to which a user's connections are redirected, sorted."""
+        exempt = self.excluded_ports.union(AGENT_PORTS if user_id in self.agent_users else ())
+        return sorted(set(ports) - exempt) if self.redirects(user_id) else []
+
     def competes_with(self, other: "Redirection") -> bool:
         """Return True if the rules of another sidecar would redirect some of the same connections as these rules."""
         if self.proxy_id == other.proxy_id:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from agent.cli.diagnosis.host_findings import of_redirections
 from agent.cli.main import cli
 from agent.net import nft as nft_program
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
@@ -114,6 +115,24 @@ def test_only_the_agent_is_exempt_on_the_ports_of_agents(host: Host, flags: list
     with host.listen("0.0.0.0", 8301, user_id=997):
         run(host, "-service=web", "-proxy-uid=nobody", *_PORTS, *flags)
     assert (show(host)[0]["AgentUsers"], show(host)[0]["ExcludedPorts"]) == (agents, [])
+
+
+def test_an_agent_that_starts_later_or_on_another_port_is_reported(host: Host) -> None:
+    def problems(gossip_port: int, rpc_port: int = 8300) -> list[str]:
+        members = [{"Port": gossip_port, "Tags": {"port": str(rpc_port)}}]
+        with host.listen("127.0.0.1", 15001), host.listen("0.0.0.0", gossip_port, user_id=997), host.entered():
+            return [one.text for one in of_redirections(None, gossip_port, members) if one.level != "well"]
+
+    flags = ("-service=web", "-proxy-uid=nobody", *_PORTS)
+    assert "Unless the agent runs as nobody, add its user with -exclude-uid" in run(host, *flags).stderr
+    assert "own connections to port 8300 are redirected" in problems(8301)[0]
+    with host.listen("0.0.0.0", 8301, user_id=997):
+        assert "-exclude-uid" not in run(host, *flags).stderr
+    assert problems(8301) == []
+    assert "port 9300 are redirected" in problems(8301, 9300)[0]
+    assert "port 9301 are redirected" in problems(9301)[0]
+    run(host, *flags, "-exclude-uid=997")
+    assert problems(9301, 9300) == []
 
 
 def test_callers_of_ssh_are_never_taken(host: Host) -> None:

@@ -166,7 +166,7 @@ def _of_subscriptions(queries: Queries) -> Iterator[Finding]:
 def _of_agent(queries: Queries) -> Iterator[Finding]:
     yield from queries.evaluate("agent", "/v1/agent/self", findings.Own, findings.of_agent)
     yield from queries.evaluate("agent", "/v1/agent/host", findings.HostAnswer, findings.of_host)
-    look = _of_redirections if queries.is_here else lambda _: ()
+    look = partial(_of_redirections, queries) if queries.is_here else lambda _: ()
     yield from queries.evaluate("agent", "/v1/agent/services", dict[str, Any], look)
     services = queries.cached("/v1/agent/services", dict) or {}
     if queries.is_partial("/v1/agent/services") or any(service.get("Kind") for service in services.values()):
@@ -281,7 +281,7 @@ def _of_https(own: findings.Own, now: datetime) -> Iterator[Finding]:
             yield Finding("certificates", "https", "unknown", f"not checked: {error}")
 
 
-def _of_redirections(services: dict[str, Any]) -> Iterable[Finding]:
+def _of_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[Finding]:
     """Check that the host's nftables redirection rules match the transparent proxies registered with the agent.
 
     `services` maps the ID of each of the agent's services to its definition. Pods have other rules, which node mode or
@@ -293,7 +293,9 @@ def _of_redirections(services: dict[str, Any]) -> Iterable[Finding]:
         if (service.get("Proxy") or {}).get("Mode") == "transparent"
         and (service.get("Meta") or {}).get(EXTERNAL_SOURCE) != "kubernetes"
     )
-    return host_findings.of_redirections(frozenset(transparent))
+    own, members = queries.cached("/v1/agent/self", findings.Own), queries.optional("/v1/agent/members", list)
+    gossip_port = own.debug_config.get("SerfPortLAN", 0) if own else 0
+    return host_findings.of_redirections(frozenset(transparent), gossip_port, members)
 
 
 def _row(one: Finding, rank: int) -> Json:

@@ -103,10 +103,11 @@ def _name(user_id: int) -> str:
         return f"user {user_id}"
 
 
-def of_redirections(transparent: frozenset[str] | None) -> Iterator[Finding]:
+def of_redirections(transparent: frozenset[str] | None, gossip_port: int, members: object) -> Iterator[Finding]:
     """Check that the rules of `mesh redirect-traffic` match the transparent proxies.
 
-    `transparent` holds the IDs of those proxies, or is None if they are unknown.
+    `transparent` holds the IDs of those proxies, or is None if they are unknown. `gossip_port` is the local agent's,
+    and `members` is its response to /v1/agent/members.
     """
     try:
         installed = nftables.installed()
@@ -115,6 +116,7 @@ def of_redirections(transparent: frozenset[str] | None) -> Iterator[Finding]:
             yield Finding("host", "redirection", "unknown", error.message)
         return
     listening = nftables.users_listening()
+    agent_user, needed = listening.get(gossip_port), {gossip_port, *nftables.cluster_ports(members)}
     for proxy_id, rules in installed.items():
         service = proxy_id.removesuffix("-sidecar-proxy")
         if rules is not None and rules.outbound_port and rules.outbound_port not in listening:
@@ -124,6 +126,10 @@ def of_redirections(transparent: frozenset[str] | None) -> Iterator[Finding]:
             )
             fix = f"start the agent or the sidecar's Envoy, or run: mesh redirect-traffic -remove -proxy-id={proxy_id}"
             yield Finding("host", "redirection", "failure", text, fix)
+        elif rules is not None and agent_user is not None and (ports := rules.redirected_ports(agent_user, needed)):
+            text = f"the agent's own connections to port {ports[0]} are redirected to the sidecar of {service}"
+            fix = f"run its `mesh redirect-traffic` command again, with -exclude-uid={agent_user}"
+            yield Finding("host", "redirection", "warning", text, fix)
         elif rules is not None and rules.excluded_ports >= {22, *AGENT_PORTS}:
             text = f"{service} bypasses its sidecar on port 22 and the agents' ports, as earlier releases set it up"
             fix = "run its `mesh redirect-traffic` command again, after you have allowed the hosts that it needs there"

@@ -44,6 +44,13 @@ def users_listening() -> dict[int, int]:
         raise click.ClickException(f"cannot list the listening sockets: {error.strerror}") from error
 
 
+def cluster_ports(members: object) -> set[int]:
+    """Return the gossip and RPC ports in a response of /v1/agent/members, or none if the request has failed."""
+    rows = members if isinstance(members, list) else ()
+    ports = (str(port) for one in rows for port in (one["Port"], one["Tags"].get("port")))
+    return {int(port) for port in ports if port.isdecimal()}
+
+
 def installed() -> dict[str, Redirection | None]:
     """Return the traffic redirections that are installed in nftables, by the ID of their sidecar proxy.
 

@@ -18,7 +18,7 @@ from mesh.redirection import AGENT_PORTS, OUTBOUND_PORT, Redirection, nftables_s
 _SIDECAR_SUFFIX = "-sidecar-proxy"
 # Inbound connections to SSH and the agent are never redirected, so that a broken mesh can still be repaired.
 _ALWAYS_DIRECT = frozenset({22, *AGENT_PORTS})
-_GOSSIP_PORT = 8301  # every agent listens on it
+_GOSSIP_PORT = 8301  # the default
 _PORT = click.IntRange(0, 65535)
 
 
@@ -130,6 +130,7 @@ def redirect_traffic(
     agent_user = nftables.users_listening().get(_GOSSIP_PORT)
     if agent_user is not None and wanted.redirects(agent_user):
         wanted = replace(wanted, agent_users=frozenset({agent_user}))
+    _warn_of_agent(wanted, agent_user)
     if dry_run:
         click.echo(nftables_script(wanted), nl=False)
         return
@@ -137,6 +138,21 @@ def redirect_traffic(
     _print({proxy_id: wanted}, output_format)
     if sidecar_user == 0 and not only_users:
         click.echo("Warning: the sidecar runs as root, so root's outbound connections are not redirected.", err=True)
+
+
+def _warn_of_agent(rules: Redirection, agent_user: int | None) -> None:
+    """Print a warning if the rules may keep the local agent from reaching its servers."""
+    if agent_user is None and rules.outbound_port and not rules.only_users:
+        users = " or ".join(sorted(map(_name, rules.excluded_users)))
+        click.echo(
+            f"Warning: no agent listens on port {_GOSSIP_PORT}, so none is exempt. Unless the agent runs as {users}, "
+            "add its user with -exclude-uid, or it may not reach its servers.",
+            err=True,
+        )
+    elif agent_user is not None and rules.agent_users:
+        for port in rules.redirected_ports(agent_user, nftables.cluster_ports(connect().aside("/v1/agent/members"))):
+            text = f"the agent's connections to other agents on port {port} are redirected"
+            click.echo(f"Warning: {text}. Add -exclude-uid={_name(agent_user)}.", err=True)
 
 
 def _ports(
