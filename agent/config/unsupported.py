@@ -32,6 +32,7 @@ telemetry.circonus_check_force_metric_activation telemetry.circonus_check_id
 telemetry.circonus_check_instance_id telemetry.circonus_check_search_tag telemetry.circonus_check_tags
 telemetry.circonus_submission_interval telemetry.circonus_submission_url telemetry.disable_compat_1.9
 telemetry.disable_per_tenancy telemetry.enable_host_metrics
+tls.defaults.tls_ecdh_curves tls.grpc.tls_ecdh_curves tls.https.tls_ecdh_curves tls.internal_rpc.tls_ecdh_curves
 tls.grpc.use_auto_cert
 tls.https.verify_outgoing tls.https.verify_server_hostname tls_cipher_suites tls_min_version
 tls_prefer_server_cipher_suites

@@ -261,7 +261,7 @@ KIND_FIELDS: Mapping[str, Object] = {
     "mesh": {
         "TransparentProxy": Always({"MeshDestinationsOnly": Always("flag")}),
         **_fields("flag", "AllowEnablingPermissiveMutualTLS ValidateClusters"),
-        "TLS": {"Incoming": _TLS_LIMITS, "Outgoing": _TLS_LIMITS},
+        "TLS": {side: {**_TLS_LIMITS, "ECDHCurves": "texts"} for side in ("Incoming", "Outgoing")},
         "HTTP": {
             "SanitizeXForwardedClientCert": Always("flag"),
             "Incoming": {

@@ -51,5 +51,7 @@ def _options(given: LenientTable, where: str, errors: list[str], notices: list[s
         instead = "proxies use only the ECDHE_ECDSA suites with AES-GCM or ChaCha20"
         rest = "" if suites else ", so they require TLS 1.3"
         notices.append(f"listing {', '.join(unused)} in {where}.CipherSuites has no effect: {instead}{rest}")
+    if given.texts("ECDHCurves"):  # Python's `ssl` can select only a single curve, and no post-quantum group
+        notices.append(f"{where}.ECDHCurves has no effect: proxies use the default key exchanges of their TLS library")
     minimum: TlsVersion = "1.3" if lowest == "TLSv1_3" or (named and not suites) else "1.2"
     return TlsOptions(minimum, "1.2" if highest in (*_OLD_VERSIONS, "TLSv1_2") else "1.3", suites)

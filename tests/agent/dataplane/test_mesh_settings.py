@@ -54,6 +54,14 @@ def test_tls_limits_that_no_call_can_meet_are_rejected_and_a_stored_entry_allows
     assert stored.incoming != TlsOptions()
 
 
+@pytest.mark.parametrize(("side", "key"), [("Incoming", "ECDHCurves"), ("Outgoing", "ecdh_curves")])
+def test_key_exchange_curves_are_accepted_with_a_notice(side, key):
+    entry = {"Kind": "mesh", "TLS": {side: {key: ["X25519MLKEM768", "X25519"]}}}
+    checked_config_entry(entry)
+    [notice] = mesh_tls(lenient_body(config_entry(entry))).notices
+    assert notice.startswith(f"TLS.{side}.ECDHCurves has no effect")
+
+
 async def test_service_defaults_limit_the_size_of_request_headers(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.add("api")
