@@ -7,6 +7,7 @@ import click
 from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
+from mesh.names import fold
 from mesh.resources.istio.egress_proposal import is_replaceable, proposed_rules
 from mesh.signals.egress import EgressKey, is_host_name
 
@@ -40,7 +41,7 @@ def egress(*, service: str, suggest: bool, wildcards: tuple[str, ...], output_fo
     api = connect()
     found = cast(dict[str, Any], api.get("/v1/mesh/egress", {"service": service}))
     if found["Missing"]:
-        click.echo(f"Note: these agents did not report: {', '.join(found['Missing'])}", err=True)
+        _note(f"these agents did not report: {', '.join(found['Missing'])}")
     if suggest:
         _suggest(api, found["Hosts"], domains)
     elif output_format == "json":
@@ -48,7 +49,11 @@ def egress(*, service: str, suggest: bool, wildcards: tuple[str, ...], output_fo
     elif found["Hosts"]:
         print_table((*_COLUMNS[:-1], "Last"), [tuple(str(row[name]) for name in _COLUMNS) for row in found["Hosts"]])
     else:
-        click.echo(f"Note: {_NOTHING_SEEN}", err=True)
+        _note(_NOTHING_SEEN)
+
+
+def _note(text: str) -> None:
+    click.echo(f"Note: {text}", err=True)
 
 
 def _suggest(api: Api, rows: list[dict[str, Any]], wildcards: list[str]) -> None:
@@ -61,7 +66,20 @@ def _suggest(api: Api, rows: list[dict[str, Any]], wildcards: list[str]) -> None
         one["Namespace"] for one in sidecars if not is_replaceable(yaml.safe_load(one["Source"]).get("spec") or {})
     }
     for namespace in sorted(scoped):
-        click.echo(f"Note: {namespace} has a Sidecar; set outboundTrafficPolicy to REGISTRY_ONLY there", err=True)
+        _note(f"{namespace} has a Sidecar; set outboundTrafficPolicy to REGISTRY_ONLY there")
+    services, intentions = api.aside("/v1/catalog/services"), api.aside("/v1/config/service-intentions")
+    if not isinstance(services, dict) or not isinstance(intentions, list):
+        api.fail(
+            "cannot read all services and intentions, so a suggestion might replace some; use a token with "
+            "service:read on all services and node:read on all nodes"
+        )
     seen = (EgressKey(*(row[name] for name in _COLUMNS[:6])) for row in rows)
-    manifests = list(proposed_rules(seen, wildcards=wildcards, scoped=scoped))
+    manifests = proposed_rules(
+        seen,
+        wildcards=wildcards,
+        scoped=scoped,
+        services=set(map(fold, services)),
+        with_intentions={fold(one["Name"]) for one in cast(list[dict[str, Any]], intentions)},
+        note=_note,
+    )
     click.echo(yaml.safe_dump_all(manifests, sort_keys=False, default_flow_style=None), nl=False)

@@ -1,10 +1,10 @@
 """The resources that allow each caller exactly the external hosts that it was seen to use."""
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from mesh.names import fold
-from mesh.resources.names import ROOT_NAMESPACE
+from mesh.resources.names import ROOT_NAMESPACE, is_external_host
 from mesh.signals.egress import EgressKey, is_host_name
 from mesh.traffic.fields import LenientTable
 
@@ -16,18 +16,40 @@ _PORT_NAMESPACE = "egress-port-"  # and a number: the namespace of the entries f
 
 
 def proposed_rules(
-    seen: Iterable[EgressKey], *, wildcards: Collection[str] = (), scoped: Collection[str] = ()
+    seen: Iterable[EgressKey],
+    *,
+    wildcards: Collection[str] = (),
+    scoped: Collection[str] = (),
+    services: Collection[str] = (),
+    with_intentions: Collection[str] = (),
+    note: Callable[[str], None] = lambda _text: None,
 ) -> Iterator[Manifest]:
     """Yield a ServiceEntry and intentions for each host that has no entry, and a Sidecar for each caller.
 
     Hosts under one of the domains `wildcards` share a wildcard entry. Callers in the namespaces `scoped` get no
     Sidecar, because it would replace the one that limits them now. Calls that an intention denies stay denied.
+
+    Applications choose the names. A name that is among `services`, or could be a service's, therefore gets no rules,
+    and a name in `with_intentions` keeps its intentions. `note` receives a message about each omission.
     """
     keys = sorted(seen)
+    named = {key.host for key in keys if is_host_name(key.host)}
+    internal = {host for host in named if host in services or not is_external_host(host)}
+    for host in sorted(internal & {key.host for key in keys if key.outcome in ("unlisted", "blocked")}):
+        note(f"{host} is left out, because a mesh service has or could have that name; its calls will be blocked")
+
+    def intentions(host: str, used: list[EgressKey], *others: Manifest) -> Iterator[Manifest]:
+        callers = dict.fromkeys(key.caller for key in used)
+        if host in with_intentions:
+            note(f"{host} keeps its intentions; check that they allow {', '.join(callers)} and deny other callers")
+        else:
+            allowed = ({"Name": name, "Action": "allow"} for name in callers)
+            yield {"Kind": "service-intentions", "Name": host, "Sources": [*allowed, *others]}
+
     by_host: dict[str, list[EgressKey]] = {}
     denied = {_call(key) for key in keys if key.outcome == "denied"}
     for key in keys:
-        if _call(key) not in denied:
+        if _call(key) not in denied and key.host not in internal:
             by_host.setdefault(_entry_host(key, wildcards), []).append(key)
     listed = {_call(key) for key in keys if key.outcome == "listed"}
     hidden: dict[tuple[str, str], list[str]] = {}  # the `egress.hosts` that exclude other callers' ports, by caller
@@ -42,8 +64,9 @@ def proposed_rules(
         # The listed calls are included, because these resources replace those of an earlier suggestion.
         yield from _service_entries(host, used, unshared)
         if not host.startswith("*."):
-            yield _intentions(host, used, {"Name": "*", "Action": "deny"})
-    yield from _exemptions(by_host)
+            yield from intentions(host, used, {"Name": "*", "Action": "deny"})
+    for host, used in _exemptions(by_host):
+        yield from intentions(host, used)
     for caller, namespace in dict.fromkeys((key.caller, key.namespace) for key in keys):
         if namespace not in scoped and ROOT_NAMESPACE not in scoped:
             spec: Manifest = {"workloadSelector": {"labels": {"app": caller}}}
@@ -79,8 +102,8 @@ def _service_entries(host: str, used: list[EgressKey], unshared: Collection[int]
         yield _manifest("ServiceEntry", name, spec, f"{_PORT_NAMESPACE}{port}")
 
 
-def _exemptions(by_host: dict[str, list[EgressKey]]) -> Iterator[Manifest]:
-    """Yield intentions for the names under wildcards whose callers are denied another host on the same port.
+def _exemptions(by_host: dict[str, list[EgressKey]]) -> Iterator[tuple[str, list[EgressKey]]]:
+    """Yield the names under wildcards whose callers are denied another host on the same port, with their calls.
 
     That host may have the same address, as at a CDN, and its deny blocks the address unless an intention allows a name.
     """
@@ -92,12 +115,7 @@ def _exemptions(by_host: dict[str, list[EgressKey]]) -> Iterator[Manifest]:
     for name, used in sorted(by_name.items()):
         calls = (key for key in used if key.outcome != "listed")
         if any(port == key.port and key.caller not in callers[host] for key in calls for host, port in exact):
-            yield _intentions(name, used)
-
-
-def _intentions(host: str, used: list[EgressKey], *others: Manifest) -> Manifest:
-    callers = ({"Name": name, "Action": "allow"} for name in dict.fromkeys(key.caller for key in used))
-    return {"Kind": "service-intentions", "Name": host, "Sources": [*callers, *others]}
+            yield name, used
 
 
 def _call(key: EgressKey) -> tuple[str, str, str, int]:

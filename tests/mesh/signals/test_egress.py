@@ -139,3 +139,19 @@ def test_a_name_under_a_wildcard_is_exempted_from_a_deny_that_might_block_its_ad
 def test_no_sidecar_replaces_one_that_limits_its_callers(scoped, callers):
     manifests = proposal(key("a.example"), key("a.example", "cart", namespace="prod"), scoped=scoped)
     assert [one["workloadSelector"]["labels"]["app"] for one in specs(manifests, "Sidecar")] == callers
+
+
+@pytest.mark.parametrize("host", ["billing", "billing.shop.svc", "billing.shop.svc.cluster.local", "billing.example"])
+def test_a_name_that_could_be_a_mesh_services_gets_no_rules(host):
+    notes = []
+    manifests = proposal(key(host), services={"billing.example"}, wildcards=["cluster.local"], note=notes.append)
+    assert [one.get("kind") for one in manifests] == ["Sidecar"]
+    assert [one.split()[0] for one in notes] == [host]
+
+
+def test_stored_intentions_are_never_replaced():
+    calls, notes = (key("a.cdn.example"), key("ads.example", "blog"), key("new.example")), []
+    stored = {"a.cdn.example", "ads.example"}
+    manifests = proposal(*calls, wildcards=["cdn.example"], with_intentions=stored, note=notes.append)
+    assert [one["Name"] for one in manifests if "Sources" in one] == ["new.example"]
+    assert {one.split()[0] for one in notes} == stored
