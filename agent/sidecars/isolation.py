@@ -43,7 +43,7 @@ class Isolation:
 
     def __init__(self, tenants: Tenants, acls_enforced: Callable[[], bool]) -> None:
         self._tenants = tenants
-        self._acls_enforced = acls_enforced
+        self.acls_enforced = acls_enforced
         self._is_enforced = acls_enforced()
         self._confined: dict[str, _Confined] = {}
         self._unsettled: set[str] = set()
@@ -62,21 +62,21 @@ class Isolation:
         self.has_news = False
         outdated = {one.service.service_id for one in tenants if one and one.service.service_id in self._confined}
         outdated.update(one for one in self._dialing if not self._is_current(self._confined[one]))
-        if self._is_enforced != self._acls_enforced():
+        if self._is_enforced != self.acls_enforced():
             self._is_enforced = not self._is_enforced
             outdated |= self._contested
         self._unsettled |= outdated
         return outdated
 
     def _inputs(self, dialed: Collection[int]) -> tuple[bool, int]:
-        return self._acls_enforced(), self._tenants.version_of(dialed)
+        return self.acls_enforced(), self._tenants.version_of(dialed)
 
     def _is_current(self, confined: _Confined) -> bool:
         return confined.inputs == self._inputs(confined.dialed)
 
     def may_expose_checks(self, proxy_id: str) -> bool:
         """Return whether the checks of the sidecar's DestinationServiceID may go through it."""
-        return not (self._tenants.foreign_destination(fold(proxy_id)) and self._acls_enforced())
+        return not (self._tenants.foreign_destination(fold(proxy_id)) and self.acls_enforced())
 
     def confine(self, sidecar: Sidecar | None, config: SidecarConfig) -> SidecarConfig:
         """Return the part of the configuration that may be served. `sidecar` is None for a gateway."""
@@ -95,7 +95,7 @@ class Isolation:
             if (held := self._tenants.objection(key, owner, use)) is not None
         }
         # A gateway may have thousands of targets, and is confined again when the ACL mode changes.
-        plain = PlainTargets(config, self._tenants) if sidecar is not None or self._acls_enforced() else None
+        plain = PlainTargets(config, self._tenants) if sidecar is not None or self.acls_enforced() else None
         allowed, undialed, dialed = (plain.served, plain.reasons, plain.ports) if plain else (config, {}, set())
         (self._dialing.add if dialed else self._dialing.discard)(proxy_id)
         if reasons or allowed is not config or self._tenants.foreign_destination(key):
@@ -103,7 +103,7 @@ class Isolation:
             self._contested.add(proxy_id)
         else:
             self._contested.discard(proxy_id)
-        if not self._acls_enforced():
+        if not self.acls_enforced():
             reasons, allowed, undialed = {}, config, {}
         for listener in reasons.keys() - (former.reasons.keys() if former else ()):
             # A gateway logs the reason with its listener's name. A draining sidecar is expected to give way.
@@ -130,7 +130,7 @@ class Isolation:
         if proxy_id in self._confined:
             yield from self._confined[proxy_id].reasons.values()
         yield from self.undialed(proxy_id)
-        for port, owner in self._tenants.shared_ports(fold(proxy_id)) if self._acls_enforced() else ():
+        for port, owner in self._tenants.shared_ports(fold(proxy_id)) if self.acls_enforced() else ():
             yield (
                 f"service {owner} has registered port {port} too, so this sidecar's callers may reach it. "
                 "If that is intended, register the sidecar with a token that has service:write on both"

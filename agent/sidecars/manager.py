@@ -122,7 +122,7 @@ class SidecarManager:
             rule_index=rule_index,
         )
         self._key_sets = key_sets or KeySets(rng)
-        self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials)
+        self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials, self._isolation.acls_enforced)
         self._credentials = credentials
         self._divided = supervisor if isinstance(supervisor, DividedPlane) else None
         self._delivery = Delivery(supervisor, tracing, rng)

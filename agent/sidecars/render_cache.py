@@ -2,7 +2,7 @@
 
 import logging
 import operator
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from agent.jwks.key_sets import KeySets
 from agent.sidecars.facts import MESH_SERVICES, ClusterFacts
 from agent.sidecars.registered import Sidecar, calls_of, health_of, intentions_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
+from mesh.ca.leaf import stated_in
 from mesh.effective.config import MESH_WIDE_KEYS
 from mesh.errors import ConfigError
 from mesh.gateways.key_access import file_key_rules
@@ -28,6 +29,7 @@ from mesh.proxyconfig.render import render, with_rules
 from mesh.proxyconfig.upstreams import UpstreamFacts
 from mesh.proxyconfig.validation import check, with_servable_upstreams
 from mesh.proxyconfig.virtual import VirtualListeners
+from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.external_hosts import shown
@@ -67,8 +69,14 @@ class CachedRenderer:
     """A renderer that caches the latest result of each sidecar, by proxy ID."""
 
     def __init__(
-        self, cluster: ClusterFacts, host: HostFacts, key_sets: KeySets, credentials: Credentials | None = None
+        self,
+        cluster: ClusterFacts,
+        host: HostFacts,
+        key_sets: KeySets,
+        credentials: Credentials | None = None,
+        acls_enforced: Callable[[], bool] = bool,
     ) -> None:
+        self._acls_enforced = acls_enforced
         self._credentials = credentials
         self._cluster = cluster
         self.host = host
@@ -122,7 +130,8 @@ class CachedRenderer:
         # The addresses change with every pod of a cluster, and `sidecar` has those that concern it.
         addresses, assigned = self._cluster.answer(MESH_SERVICES), self._cluster.mesh_services().assigned
         results = (assigned if one is addresses else one for one in answers)
-        sources = (self.host, sidecar, leaf, roots, credentials, *results, *entries, *self._keys(former))
+        own = self.host, self._acls_enforced(), sidecar, leaf, roots, credentials
+        sources = (*own, *results, *entries, *self._keys(former))
         # Identical inputs give the same configuration. Most changes do not affect most sidecars.
         if len(former.sources) == len(sources) and all(map(operator.is_, former.sources, sources)):
             return former.config
@@ -194,7 +203,8 @@ class CachedRenderer:
     def _facts(
         self, sidecar: Sidecar, leaf: Leaf, roots: CaRoots, credentials: Mapping[CredentialRef, Credential]
     ) -> SidecarFacts:
-        cluster = self._cluster
+        cluster, namespace = self._cluster, sidecar.namespace
+        needs_proof = namespace != DEFAULT_NAMESPACE and self._acls_enforced()
         return SidecarFacts(
             host=self.host,
             service=sidecar.service,
@@ -228,6 +238,7 @@ class CachedRenderer:
             keys=self._key_sets.keys,
             credentials=credentials,
             calls=cluster.value(calls_of(sidecar.proxy.destination_service_name), ()),
+            is_unverified=needs_proof and stated_in(leaf.issued)[0] != namespace,
         )
 
 

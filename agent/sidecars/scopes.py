@@ -23,7 +23,7 @@ from mesh.model.scopes import (
 )
 from mesh.names import short_name
 from mesh.resources.istio.egress import external_host
-from mesh.resources.names import home_of, labels_of
+from mesh.resources.names import DEFAULT_NAMESPACE, home_of, labels_of
 from mesh.traffic.effective import EntryKey
 from mesh.traffic.external_hosts import is_external
 
@@ -51,6 +51,7 @@ def sidecar_scopes(service: Service, proxy: Proxy, upstreams: Iterable[str], cha
             scopes.update((SERVICE_ENTRIES, WORKLOAD_ENTRIES))  # a wildcard may cover it, and rules may name it
     if proxy.mode == "transparent":
         scopes.update((AUDITED, SERVICE_ENTRIES, WORKLOAD_ENTRIES))
+        scopes.add(label_scope("namespace", DEFAULT_NAMESPACE))  # its Sidecar applies while a namespace is unverified
     for name in upstreams:
         scopes.update(map(service_scope, chains.spellings(name, namespace)))
         scopes.update(lookup_scopes(chains.lookups(name, namespace)))

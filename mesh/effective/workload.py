@@ -38,7 +38,10 @@ _LOG_PATHS = {"": "/dev/stdout", "stdout": "/dev/stdout", "stderr": "/dev/stderr
 
 
 class WorkloadConfig(msgspec.Struct, frozen=True):
-    """The settings of one workload. A value of None is not specified. `warnings` name the settings that are ignored."""
+    """The settings of one workload. A value of None is not specified. `warnings` name the settings that are ignored.
+
+    If its namespace is unverified, `undeclared` has the settings without that namespace, which limit its egress too.
+    """
 
     mtls: Sourced[MtlsMode]
     port_mtls: Sourced[dict[str, MtlsMode] | None]  # by application port
@@ -55,6 +58,12 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
     connections_max: Sourced[int | None]
     namespace: str = DEFAULT_NAMESPACE
     warnings: tuple[str, ...] = ()
+    undeclared: "WorkloadConfig | None" = None
+
+    def limited_by(self, undeclared: "WorkloadConfig") -> "WorkloadConfig":
+        """Return these settings for an unverified namespace, which must allow no more egress than `undeclared`."""
+        mesh_only = self.mesh_only if self.mesh_only.value else undeclared.mesh_only
+        return msgspec.structs.replace(self, mesh_only=mesh_only, undeclared=undeclared)
 
     def mtls_at(self, port: int) -> Sourced[MtlsMode]:
         """Return the mTLS mode for an application port."""
@@ -92,10 +101,18 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
 
     def may_call(self, service: str, namespace: str) -> bool:
         """Return whether a service that is not a declared upstream is in the egress scope."""
+        if self.undeclared is not None and not self.undeclared.may_call(service, namespace):
+            return False
         return self.egress.value is None or includes_service(self.egress.value, service, namespace)
+
+    def imports(self, external: Outside) -> bool:
+        """Return whether a ServiceEntry is exported to the workload."""
+        return all(external.is_exported_to(one.namespace) for one in (self, self.undeclared or self))
 
     def may_dial(self, external: Outside) -> bool:
         """Return whether a ServiceEntry is exported to the workload and in its egress scope."""
+        if self.undeclared is not None and not self.undeclared.may_dial(external):
+            return False
         scope = self.egress.value
         return external.is_exported_to(self.namespace) and (
             scope is None or any(includes_external(scope, host, external.namespace) for host in external.names)

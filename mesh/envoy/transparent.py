@@ -53,6 +53,10 @@ class _Transparent:
         self._builder = builder
         self._listener = listener
         self._virtual = [one for one in builder.sidecar.outbound if one.role == "virtual"]
+        self._hosts: dict[int, list[Host]] = {}  # by port
+        for one in self._virtual:
+            if one.external is not None:
+                self._hosts.setdefault(one.bind_port, []).append((one.external, one))
         self._chains: dict[str, Json] = {}
         self._tls_ports: set[int] = set()  # 0 stands for all
         self._http_ports: set[int] = set()
@@ -113,6 +117,11 @@ class _Transparent:
             outcome = self._serve_virtual(listener) if addresses else {}
             for address in addresses:
                 ports.setdefault(address, {})[listener.bind_port] = outcome
+        for listener in self._virtual:
+            for address in filter(is_ip_address, listener.claimed):
+                for shared, cases in self._before_claims(listener):
+                    if listener.bind_port or shared not in ports[address]:
+                        ports[address][shared] = match.first(cases, self._serve_virtual(listener))
         for key, service in self._builder.options.directory.items():  # must not leave the mesh in plaintext
             address, _, port = key.partition(" ")
             if service not in self._listener.out_of_scope and 0 not in ports.get(address, ()):
@@ -122,12 +131,21 @@ class _Transparent:
             for address, known in ports.items()
         }
 
+    def _before_claims(self, claimant: OutboundListener) -> Iterator[tuple[int, list[Case]]]:
+        """Yield the cases of the ServiceEntries at each port that they share with a service's claimed addresses."""
+        for port, hosts in self._hosts.items():
+            listed = [one for one in hosts if not one[1].claimed] if claimant.bind_port in (0, port) else []
+            if any(one.protocol == "http" and host.anywhere for host, one in listed):
+                feature = f"recognizing HTTP hosts on port {port} at the addresses that {claimant.service} claims"
+                self._builder.approximate(feature, "such calls go to that service; give each ServiceEntry an address")
+            tls = [one for one in listed if one[0].anywhere and one[1].protocol == "tcp"]
+            if cases := [*self._by_name(port, tls, _BLOCKED), *self._by_address(port, listed)]:
+                yield port, cases
+
     def _external_ports(self) -> dict[str, Json]:
         listener = self._listener
         hosts: dict[int, list[Host]] = {port: [] for _name, port in (*listener.denied, *listener.outside)}
-        for one in self._virtual:
-            if one.external is not None:
-                hosts.setdefault(one.bind_port, []).append((one.external, one))
+        hosts |= self._hosts
         return {str(port): self._external_port(port, hosts[port]) for port in sorted(hosts)}
 
     def _external_port(self, port: int, hosts: list[Host]) -> Json:

@@ -235,7 +235,8 @@ class OutboundListener(msgspec.Struct, frozen=True):
     """A plaintext listener for the local application. Connections go to `target` unless routes specify otherwise.
 
     Routes name `target` or one of `targets`. A `virtual` listener stands for its address and `aliases`, at `bind_port`,
-    or at every port if that is 0.
+    or at every port if that is 0. Those in `claimed` were chosen by the service's owner, so a connection to one of them
+    goes to a ServiceEntry's listener instead if that matches it.
 
     A `transparent` listener passes its connections to the sidecar's virtual listeners. A connection that matches none
     continues to its original destination, with the timeout of `target` (which is plain and has no endpoints). With
@@ -266,6 +267,7 @@ class OutboundListener(msgspec.Struct, frozen=True):
     tcp_routes: tuple[TcpRule, ...] = ()  # like `routes`, for the protocol tcp
     external: ExternalMatch | None = None
     out_of_scope: tuple[str, ...] = ()
+    claimed: tuple[str, ...] = ()
 
 
 class TerminatedTls(msgspec.Struct, frozen=True):

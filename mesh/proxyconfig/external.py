@@ -10,6 +10,7 @@ from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import WorkloadConfig
 from mesh.model.catalog import EDGE_KINDS, Service
 from mesh.model.intention import Intention
+from mesh.model.workload_identity import NAMESPACE_KEY
 from mesh.names import fold
 from mesh.proxy.sidecar_config import DynamicHosts
 from mesh.proxyconfig.origination import Origination
@@ -66,7 +67,7 @@ class Egress:
         found: dict[str, list[ExternalHost]] = {}
         # As in Istio, an entry in the caller's namespace comes before older ones, which other teams may control.
         for outside in sorted(self.known, key=lambda one: one.namespace != self.workload.namespace):
-            for name in outside.names if outside.is_exported_to(self.workload.namespace) else ():
+            for name in outside.names if self.workload.imports(outside) else ():
                 host = ExternalHost(canonical_host(name), outside)
                 found.setdefault(fold(host.label), []).append(host)
         return found
@@ -171,10 +172,17 @@ def egress_of(
     credentials: Mapping[CredentialRef, Credential] | None = None,
     *,
     default_allow: bool = False,
+    is_unverified: bool = False,
 ) -> Egress:
-    """Return the view of a sidecar, or of a gateway whose registration comes from `as_proxy`."""
+    """Return the view of a sidecar, or of a gateway whose registration comes from `as_proxy`.
+
+    With `is_unverified`, its token may not use the namespace that it declares.
+    """
     caller = "" if service.proxy is None else service.proxy.destination_service_name
     labels = labels_of(caller, service.meta, service.tags)
     workload = config.workload(caller, labels)
+    if is_unverified:
+        undeclared = labels_of(caller, {**service.meta, NAMESPACE_KEY: ""}, service.tags)
+        workload = workload.limited_by(config.workload(caller, undeclared))
     origination = Origination(workload.namespace, service.kind in EDGE_KINDS, credentials or {})
     return Egress(config.policies.outside, caller, calls, workload, origination, labels, default_allow)

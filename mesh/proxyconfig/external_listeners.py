@@ -77,7 +77,7 @@ class ExternalListeners:
 
         A listener stands for its entry's address if it is the only host there. The others are found by `external`.
         """
-        taken = {(address, one.bind_port) for one in others for address in (one.bind_address, *one.aliases)}
+        taken = {(at, one.bind_port) for one in others for at in {one.bind_address, *one.aliases} - {*one.claimed}}
         former = cache.listeners if cache.here == self._here else {}
         cache.here, cache.listeners = self._here, {}
         for host in hosts:

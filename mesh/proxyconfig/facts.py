@@ -85,6 +85,7 @@ class SidecarFacts:
     assigned: frozenset[str] = frozenset()  # the manual virtual IPs in the directory
     remotes: tuple[RemoteCluster, ...] = ()
     mesh_gateways: tuple[ServiceHealth, ...] = ()  # of this datacenter; only if the proxy calls remote services
+    is_unverified: bool = False  # ACLs are enforced, and the certificate does not state the declared namespace
 
     @property
     def service_defaults(self) -> ConfigEntry | None:
@@ -111,7 +112,14 @@ class SidecarFacts:
     @cached_property
     def egress(self) -> Egress:
         """The proxy as the caller of destinations that have no sidecar."""
-        return egress_of(self.service, self.config, self.calls, self.credentials, default_allow=self.host.default_allow)
+        return egress_of(
+            self.service,
+            self.config,
+            self.calls,
+            self.credentials,
+            default_allow=self.host.default_allow,
+            is_unverified=self.is_unverified,
+        )
 
     @cached_property
     def surroundings(self) -> Surroundings:

@@ -24,6 +24,7 @@ from mesh.model.check import ServiceHealth
 from mesh.model.destinations import implied_upstream, is_local, split_label, upstream_label
 from mesh.model.intention import Intention, is_audit
 from mesh.model.linked_services import destination_of
+from mesh.model.networks import canonical_address
 from mesh.model.ports import served_ports
 from mesh.names import fold, service_spiffe_id
 from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener, TargetConfig
@@ -153,6 +154,7 @@ class VirtualListeners:
             for one in services
             if one.manual
         }
+        owned = {address for address, _port in taken}
         kept, self._kept = self._kept, {}
         for service in services:
             name = service.service
@@ -182,15 +184,18 @@ class VirtualListeners:
                         rendered = rendered._replace(warnings=())  # peers also export services only for discovery
                 self._kept[service] = sources, rendered
             warnings.extend(rendered.warnings)
-            tagged = (address for address in rendered.declared if address not in reserved and _take(taken, address, 0))
+            tagged = tuple(one for one in rendered.declared if one not in reserved and _take(taken, one, 0))
             aliases = (*assigned.get(name, ()), *tagged)
-            yield replace(rendered.listener, aliases=aliases) if aliases else rendered.listener
+            yield replace(rendered.listener, aliases=aliases, claimed=tagged) if aliases else rendered.listener
             for listener in rendered.further:
                 port = listener.bind_port
-                if _take(taken, listener.bind_address, port):
+                if listener.claimed and listener.bind_address in assigned.get(name, ()):
+                    listener = replace(listener, claimed=())
+                if owned.isdisjoint(listener.claimed) and _take(taken, listener.bind_address, port):
                     shared = aliases if listener.bind_address == service.address else ()
                     free = tuple(alias for alias in shared if _take(taken, alias, port))
-                    yield replace(listener, aliases=free) if free else listener
+                    claimed = tuple(alias for alias in free if alias in tagged)
+                    yield replace(listener, aliases=free, claimed=claimed) if free else listener
 
 
 def _may_leave_mesh(chain: Chain, known: UpstreamFacts, here: Surroundings) -> bool:
@@ -216,7 +221,7 @@ def _without_chain(service: VirtualIp, here: Surroundings, former: OutboundListe
     """Return the listeners of a service whose config entries are invalid, so that its calls stay in the mesh."""
     closed = _placeholder(service, here, on_demand=False)
     if former is not None and not former.on_demand:
-        return closed._replace(listener=replace(former, aliases=()))
+        return closed._replace(listener=replace(former, aliases=(), claimed=()))
     return None if addresses_of(service) is None else closed
 
 
@@ -254,7 +259,9 @@ def _destination_listeners(
             replace(one, sni=sni) if fold(one.name) == fold(listener.service) else one
             for one in (listener.target, *listener.targets)
         )
-        at = replace(listener, bind_address=address, bind_port=destination.port, target=first, targets=tuple(others))
+        dialed = canonical_address(address) or address
+        at = replace(listener, bind_address=dialed, bind_port=destination.port, claimed=(dialed,))
+        at = replace(at, target=first, targets=tuple(others))
         if ip_address(address) == address:
             yield at
         else:
@@ -296,7 +303,7 @@ def _declared_addresses(rows: Iterable[ServiceHealth]) -> Iterator[str]:
         for tagged in map(row.service.tagged_addresses.get, DECLARED_TAGS):
             address = ip_address(tagged.address) if tagged is not None else None
             if address is not None:
-                yield address
+                yield canonical_address(address)
 
 
 def _is_dialed_directly(row: ServiceHealth, entries: Entries) -> bool:

@@ -32,6 +32,7 @@ pytestmark = [needs_namespaces, needs("envoy")]
 AUTHORITY, CERTIFICATE = Authority(), ExternalCa().issue("any.test")
 OUTSIDE, DENIED, LISTED, CLUSTER_IP = "10.9.0.2", "10.9.0.3", "10.9.0.4", "10.9.0.5"
 API, ENTRY = "240.0.0.1", "127.0.0.3"  # a virtual IP, and the endpoint of all ServiceEntries
+CLAIMED = "10.8.2.2"  # a tagged address
 WEB, TLS, RESTRICTED = 80, 443, 8443
 
 
@@ -63,6 +64,7 @@ def sidecar(*, mesh_only):
         replace(transparent, bind_address="::1"),
         virtual(API, 0, own),
         virtual(API, WEB, to("port", WEB), protocol="http", aliases=("10.9.1.1",)),
+        virtual("240.0.0.2", 0, own, aliases=(CLAIMED,), claimed=(CLAIMED,)),
         named("plain.test", WEB, "http"),
         named("forbidden.test", WEB, "http", intentions=(SourceRule("*", "deny"),)),
         named("secure.test", TLS, "tcp"),
@@ -141,3 +143,11 @@ def test_denied_hosts_are_not_reached(reached):
 def test_a_denied_name_closes_its_port_to_all_but_granted_hosts(reached):
     names = ("secret.test", "other.test", "listed.test", "granted.test")
     assert [reached(OUTSIDE, RESTRICTED, one) for one in names] == [None, None, None, "entry"]
+
+
+def test_a_service_entry_precedes_a_tagged_address_by_its_sni_or_its_network(host, reached):
+    assert [reached(CLAIMED, TLS, "secure.test"), reached(CLAIMED, 5432)] == ["entry", "entry"]
+    for port in (25, TLS):
+        with host.connect(CLAIMED, port, user_id=APPLICATION_USER) as sock:
+            sock.sendall(b"no handshake")
+            assert sock.recv(4) == b"mail"

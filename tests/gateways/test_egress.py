@@ -7,7 +7,9 @@ import subprocess
 from urllib.parse import urlencode
 
 import pytest
+import yaml
 
+from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.credentials.secrets import secret
 from tests.support.gateways.gateway_agent import WAIT_S, GatewayMesh
@@ -318,6 +320,35 @@ def test_a_network_in_addresses_is_matched_without_reading(world):
     world.apply(service_entry("db.example", "TCP", addresses=["192.0.2.4/31"], resolution="NONE"))
     world.expect(200, "other.example", seen={"server": "other.example"})
     assert world.get("b.cdn.test")[0] == CLOSED
+
+
+def test_a_service_entry_precedes_the_tagged_address_of_a_service(world):
+    agent, address = world.mesh.agent, SERVERS["pay.test"]
+    tagged = {"virtual": {"Address": address, "Port": 80}}
+    with ExternalServer(address="127.0.0.1", port=9010, name="team"):
+        sidecar = {"Port": 21011, "TaggedAddresses": tagged}
+        agent.put("/v1/agent/service/register", {"Name": "team", "Port": 9010, "Connect": {"SidecarService": sidecar}})
+        world.expect(200, "pay.test", seen={"server": "team"})
+        world.apply(service_entry("pay.test"), service_entry("other.example"))
+        for name, server in (("pay.test",) * 2, (address, "pay.test"), ("other.example",) * 2, ("team.test", "team")):
+            world.expect(200, name, at=address, seen={"server": server})
+        world.expect(200, "pay.test", port=8080, seen={"server": "team"})
+        world.apply(service_entry("pay.test", "TCP", 8443, 80))
+        world.expect(200, "pay.test", port=8443, seen={"server": "pay.test"})
+        world.mesh.deregister("team")
+
+
+def test_a_suggestion_changes_no_intentions_whatever_host_a_service_names(world):
+    stored = intentions("billing", "out", Action="allow"), intentions("kept.test", "out", Action="deny")
+    world.apply(*stored)
+    names = {"billing", "kept.test", "new.test"}
+    for name in names:
+        world.expect(CLOSED, name, at=SERVERS["other.example"])
+    wait_until(lambda: names <= {one["Host"] for one in json.loads(world.read("/v1/mesh/egress"))["Hosts"]})
+    result = run_mesh(world.mesh.agent, "egress", "-suggest")
+    assert names & {one.get("Name") for one in yaml.safe_load_all(result.stdout)} == {"new.test"}
+    assert "billing is left out" in result.stderr
+    assert "kept.test keeps its intentions" in result.stderr
 
 
 def gateway(**listener):

@@ -68,6 +68,12 @@ def _is_external(item: ServedListener) -> bool:
     return isinstance(listener, OutboundListener) and listener.external is not None
 
 
+def _claimed(item: ServedListener) -> tuple[str, ...]:
+    """Return the addresses and names of a virtual listener at which ServiceEntries take precedence."""
+    listener = item.listener
+    return listener.claimed if isinstance(listener, OutboundListener) else ()
+
+
 class _Outside(Endpoint):
     """The original destination of one connection that leaves the mesh."""
 
@@ -180,7 +186,7 @@ class TransparentAcceptor(TcpAcceptor):
         missing = self._missing_service(original, virtual)
         if missing:
             self._hold(sock, client, original, missing)
-        elif virtual is not None:
+        elif virtual is not None and not (original[1] in self._external and original[0] in _claimed(virtual)):
             self._pass_to(virtual, sock, client, original)
         elif ip_address(original[0]) in _VIRTUAL_NETWORK:
             text = (
@@ -222,12 +228,15 @@ class TransparentAcceptor(TcpAcceptor):
         return True
 
     def _leave_mesh(self, sock: socket.socket, client: Client, original: Address, name: str, *, is_tls: bool) -> None:
-        """Serve a connection whose destination is no mesh service. `name` is its SNI or its Host header, if known."""
+        """Serve a connection that may be for an external host. `name` is its SNI or its Host header, if known."""
         hosts = self._external.get(original[1])
         external = None if hosts is None else hosts.choose(hosts.at(original[0], self.target.names.has), name)
         # Hosts share addresses, as at a CDN. A granted host's target does not follow the application to a denied one.
         is_granted = hosts is not None and hosts.is_granted(name)
-        if self._rules.denied and not is_granted and self._is_among(self._rules.denied, *original):
+        claimant = self._virtual_for(original)
+        if claimant is not None and (external is None or _claimed(external)):
+            self._pass_to(claimant, sock, client, original)
+        elif self._rules.denied and not is_granted and self._is_among(self._rules.denied, *original):
             text = "a connection to %s port %d was closed: an intention denies calls to this ServiceEntry host"
             self._reject(sock, "denied", text, *original)
             self.record(original, name, "denied", is_tls=is_tls)
@@ -309,7 +318,7 @@ class TransparentAcceptor(TcpAcceptor):
         """Replace the virtual listeners. Connections that wait are looked up again in the reactor's next turn."""
         self.virtual = virtual
         by_port: dict[int, list[tuple[ExternalMatch, ServedListener]]] = {}
-        for item in virtual.values():
+        for item in sorted(virtual.values(), key=lambda one: bool(_claimed(one))):  # ServiceEntries come first
             listener = item.listener
             if isinstance(listener, OutboundListener) and listener.external is not None:
                 by_port.setdefault(listener.bind_port, []).append((listener.external, item))

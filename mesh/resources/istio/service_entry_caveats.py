@@ -21,6 +21,12 @@ def caveats(document: Document) -> Iterator[Caveat]:
         if wildcards and protocol == "tcp":
             text = f"a TCP connection has no host name, so {wildcards[0]} never matches; use the protocol TLS or HTTP"
             yield Caveat("note", at, text)
+        elif protocol == "tcp" and not spec.texts("addresses") and spec.text("resolution") in ("", "NONE"):
+            text = (
+                f"a TCP connection has no host name, so only the addresses to which {spec.texts('hosts')[0]} resolves "
+                "match, and not the whole port as in Istio; list any others in `addresses`"
+            )
+            yield Caveat("note", at, text)
         if protocol not in ("tcp", "tls"):
             yield Caveat("change", at, "sidecars parse its requests (earlier releases relayed this port as TCP)")
     if text := mtls_note(document):

@@ -11,7 +11,9 @@ from mesh.effective.recording import Lookups
 from mesh.gateways.gateway_api.backend_tls import policy_status
 from mesh.gateways.key_access import refers_to
 from mesh.gateways.model import GatewaySet
-from mesh.model.catalog import AddressedService, ServiceAddresses
+from mesh.model.catalog import AddressedService, Node, ServiceAddress, ServiceAddresses, VirtualIp
+from mesh.model.check import ServiceHealth
+from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.scopes import scopes_of
 from mesh.proxy.directory import listed_service
@@ -38,6 +40,7 @@ from tests.support.resources.egress_manifests import (
     tls_rule,
     virtual_service,
 )
+from tests.support.sidecars.managed_sidecars import proxy_of
 
 HOST = "api.pay.example"
 ENTRY = service_entry(HOST, target_port=443)
@@ -314,3 +317,71 @@ def test_no_entry_or_instance_takes_a_port_of_a_cluster_ip():
     entry = service_entry(HOST, namespace="shop", addresses=[cluster_ip])
     assert listeners(entry, namespace="bank")[HOST].bind_address == cluster_ip
     assert not listeners(entry, namespace="bank", assigned=services.assigned)
+
+
+def claiming(*manifests, tagged="", destination=(), caller=None):
+    """Render a sidecar that may call `team`, whose owner claims addresses. Return its listeners and warnings."""
+    defaults = {"Destination": {"Addresses": list(destination), "Port": 80}}
+    stored = {("service-defaults", "team"): ConfigEntry("service-defaults", "team", defaults)}
+    config, rows = effective(stored, entries(*manifests)), ()
+    if tagged:
+        own = replace(proxy_of("team"), tagged_addresses={"virtual": ServiceAddress(tagged, 80)})
+        rows = (ServiceHealth(Node("n1", "10.0.0.1"), own, ()),)
+    virtual = VirtualIp("team", "240.0.0.1", ("10.96.0.1",)), VirtualIp("api", "240.0.0.2", ("10.96.0.2",))
+    upstreams = {
+        name: UpstreamFacts(compile_chain(name, config, datacenter="dc1"), {name: rows if name == "team" else ()})
+        for name in ("team", "api")
+    }
+    service = replace(SIDECAR, meta=caller or {})
+    found = render(facts(service=service, config=config, upstreams=upstreams, virtual=virtual), None)
+    return {(one.bind_address, one.bind_port): one for one in found.config.outbound}, found.warnings
+
+
+@pytest.mark.parametrize(
+    ("entry", "address"),
+    [
+        (service_entry(HOST), HOST),
+        (service_entry("*.pay.example"), HOST),
+        (service_entry(HOST, "TCP", addresses=["192.0.2.10"]), "192.0.2.10"),
+        (service_entry(HOST, "TCP", addresses=["192.0.2.0/24"], resolution="NONE"), "192.0.2.10"),
+        (service_entry(HOST, "TCP", addresses=["2001:db8::1"]), "2001:db8:0::1"),
+    ],
+)
+def test_a_destination_does_not_take_a_host_or_an_address_of_a_service_entry(entry, address):
+    found, warnings = claiming(entry, destination=[address, "own.example"])
+    assert [at for (at, port), one in found.items() if port and one.service == "team"] == ["own.example"]
+    assert sum(one.bind_port == 80 and not one.service for one in found.values()) == 1
+    assert sum("does not lead to service team" in one for one in warnings) == 1
+
+
+def test_a_destination_does_not_take_a_port_of_another_services_virtual_ip():
+    found, _warnings = claiming(destination=["240.0.0.2", "10.96.0.2", "192.0.2.10"])
+    assert [at for at, port in found if port == 80] == ["192.0.2.10"]
+
+
+def test_a_destination_keeps_an_address_that_an_operator_assigned_to_its_service():
+    found, _warnings = claiming(service_entry(HOST, "TCP", addresses=["10.96.0.1"]), destination=["10.96.0.1"])
+    assert (found["10.96.0.1", 80].service, found["10.96.0.1", 80].claimed) == ("team", ())
+
+
+def test_a_tagged_address_yields_to_service_entries_unless_it_may_be_a_pods_cluster_ip():
+    entry = service_entry(HOST, "TCP", addresses=["2001:db8::/64"], resolution="NONE")
+    for caller, claimed in (({}, ("2001:db8::1",)), ({"external-source": "kubernetes"}, ())):
+        found, warnings = claiming(entry, tagged="2001:DB8::1", caller=caller)
+        assert (found["240.0.0.1", 0].aliases[-1], found["240.0.0.1", 0].claimed) == ("2001:db8::1", claimed)
+        assert any("does not lead to service team" in one for one in warnings) == bool(claimed)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "spec", "is_noted"),
+    [
+        ("TCP", {"resolution": "NONE"}, True),
+        ("TCP", {"resolution": None}, True),
+        ("TCP", {"resolution": "NONE", "addresses": ["192.0.2.10"]}, False),
+        ("TCP", {}, False),
+        ("TLS", {"resolution": "NONE"}, False),
+    ],
+)
+def test_a_tcp_port_that_istio_would_open_at_every_address_has_a_note(protocol, spec, is_noted):
+    (accepted,) = read(service_entry("db.example", protocol, 5432, **spec)).accepted
+    assert any("addresses to which db.example resolves" in one for one in accepted.notes) == is_noted

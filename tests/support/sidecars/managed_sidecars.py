@@ -110,7 +110,7 @@ WEB_PROXY = proxy_of("web", upstreams=[API_UPSTREAM])
 class Agent:
     """The parts around one manager."""
 
-    def __init__(self, backend, *services, worker=None, default_allow=True, intention_default=None, usage=None) -> None:
+    def __init__(self, backend, *services, worker=None, default_allow=True, **options) -> None:
         self.services = Services(*services)
         self.worker = worker or Worker()
         self.leaves = LeafManager(backend=backend, runtime=WallClock(NOW_S), datacenter="dc1", data_dir=None)
@@ -122,8 +122,7 @@ class Agent:
             runtime=WallClock(NOW_S),
             host=HostFacts("dc1", "0.0.0.0", default_allow=default_allow),
             tracing=Tracing(),
-            intention_default=intention_default,
-            usage=usage,
+            **options,
         )
 
     async def start(self, nursery) -> None:
