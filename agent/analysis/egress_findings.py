@@ -33,10 +33,11 @@ def _find(
 ) -> Iterator[Finding]:
     for view in gateway_views(state, "", datacenter, Remotes()):
         access = CallerAccess(view.name, intentions, default_allow=default_allow, audit=view.facts.is_audit)
-        closed, unguarded = set[str](), set[str]()
+        closed, unguarded, denied = set[str](), set[str](), set[str]()
         for chain in (chain for listener in view.rendered.config.gateway for chain in listener.chains):
             if routes := view.rendered.backends.get(chain.name):
                 hosts = {host.name for one in routes.by_domain.values() for host in one.hosts}
+                denied.update(filter(access.denies_gateway, hosts))
                 if chain.mesh_tls:
                     services = (name for one in routes.by_domain.values() for name in one.services)
                     closed.update(filter(access.is_closed, hosts.union(services)))
@@ -45,6 +46,10 @@ def _find(
         if closed:
             text = f"the gateway denies every call to {some_names(closed)}, because no intention allows a caller"
             yield Finding("egress-denied", view.name, text, f"mesh intention create CALLER {shlex.quote(min(closed))}")
+        for host in sorted(denied):
+            text = f"every call to {host} through the gateway fails, because an intention denies the gateway itself"
+            command = f"mesh intention create -replace {shlex.quote(view.name)} {shlex.quote(host)}"
+            yield Finding("egress-denied", view.name, text, command)
         if unguarded:
             text = (
                 f"the gateway cannot enforce the intentions of {some_names(unguarded)}: its listener does not "

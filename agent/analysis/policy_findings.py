@@ -12,7 +12,7 @@ from agent.analysis.envoy_notes import envoy_notes, has_conditions
 from agent.analysis.findings import Finding, some_names
 from agent.analysis.ignored_settings import ignored_settings
 from agent.analysis.located import Located
-from agent.analysis.upgrade_findings import pending_limits, upgrade_problems
+from agent.analysis.upgrade_findings import ignored_addresses, limits_addresses, pending_limits, upgrade_problems
 from agent.analysis.workloads import MemberTags, Workload, Workloads
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
@@ -58,18 +58,19 @@ class PolicyChecks:
     async def of_resources(
         self, backend: Backend, resources: Iterable[ConfigEntry], proposed: Iterable[ConfigEntry], options: ReadOptions
     ) -> tuple[Finding, ...]:
-        """Check those of the resources that have a selector or conditions, as if the proposed entries were stored."""
+        """Check the resources that have a selector, conditions or limits, as if the proposed entries were stored."""
         resources = tuple(resources)
         conditional = list(filter(has_conditions, resources))
         checked = [one for one in resources if one.kind == RESOURCE and one.name.split("/")[0] in SELECTING_KINDS]
-        if not checked and not conditional:
+        if not (checked or conditional or any(map(limits_addresses, resources))):
             return ()
         proposed = tuple(proposed)
         stored, workloads = await self._read(backend, proposed, options)
         sources = await self._sources(backend, proposed, options)
         notes = (note for one in conditional for note in envoy_notes(one, workloads))
+        ignored = ignored_addresses(resources, workloads, self._members())
         return await computed(
-            stored, lambda: (*_of_resources(checked, workloads, sources), *notes), rows=len(workloads.all)
+            stored, lambda: (*_of_resources(checked, workloads, sources), *notes, *ignored), rows=len(workloads.all)
         )
 
     async def of_all(self, backend: Backend, proposed: Iterable[ConfigEntry] = ()) -> tuple[Finding, ...]:
@@ -87,6 +88,7 @@ class PolicyChecks:
                 *_of_resources(resources, workloads, sources),
                 *_of_intentions(intentions, workloads),
                 *pending_limits(stored, workloads, members),
+                *ignored_addresses(stored.values(), workloads, members),
                 *ignored_settings(entries.values(), workloads.proxies),
             ),
             rows=len(workloads.all),

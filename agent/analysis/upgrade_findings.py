@@ -1,6 +1,6 @@
 """Findings about what an earlier release stored, and this release reads or validates differently."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from agent.analysis.findings import Finding, some_names
 from agent.analysis.ignored_settings import is_about_no_effect
@@ -12,6 +12,9 @@ from agent.parsing.yaml_limits import MisplacedYaml
 from mesh.effective.workload import MESH_ENTRY
 from mesh.errors import ConfigError
 from mesh.http.receiver import HEAD_BYTES_MAX
+from mesh.model.catalog import TERMINATING_KIND
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.linked_services import linked_services
 from mesh.names import fold
 from mesh.resources.document import Document, document_of
 from mesh.resources.gateway_api.parents import gateway_parents
@@ -32,7 +35,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
     """Yield the TLS and header limits that agents still ignore, and that can cut clients once those are upgraded."""
     nodes: dict[str, set[str]] = {}
     for one in workloads.all:
-        if one.node in members and members[one.node].get(VERSION_TAG, "0.1.").startswith(_WITHOUT_LIMITS):
+        if _ignores_limits(one.node, members):
             nodes.setdefault(fold(one.service), set()).add(one.node)
     tls = mesh_tls(lenient_body(stored.get(MESH_ENTRY)))
     if nodes and (tls.incoming, tls.outgoing) != (TlsOptions(), TlsOptions()):
@@ -52,6 +55,26 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
             yield Finding(
                 "changed-meaning", f"service-defaults {service}", text, "check its callers, or raise the limit"
             )
+
+
+def _ignores_limits(node: str, members: MemberTags) -> bool:
+    return node in members and members[node].get(VERSION_TAG, "0.1.").startswith(_WITHOUT_LIMITS)
+
+
+def limits_addresses(entry: ConfigEntry) -> bool:
+    """Return whether a config entry is a terminating gateway's, and has `AllowedAddresses`."""
+    links = linked_services(entry).values() if entry.kind == TERMINATING_KIND else ()
+    return any(one.get("AllowedAddresses") for one in links)
+
+
+def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
+    """Yield the terminating gateways with `AllowedAddresses` that run on agents which ignore them."""
+    for entry in filter(limits_addresses, entries):
+        nodes = (node for node, name in workloads.terminating if name == fold(entry.name))
+        if older := {node for node in nodes if _ignores_limits(node, members)}:
+            text = f"the older agent on {some_names(older)} ignores AllowedAddresses, and connects to any address"
+            advice = "upgrade the agent, or stop the gateway there"
+            yield Finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
 
 
 def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:

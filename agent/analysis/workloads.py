@@ -9,7 +9,7 @@ from agent.gossip.security_tags import INTENTIONS_TAG
 from agent.gossip.servers import VERSION_TAG
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
-from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, Proxy, Service, ServicePort
+from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, TERMINATING_KIND, Proxy, Service, ServicePort
 from mesh.model.check import NodeHealth
 from mesh.model.owners import registered_owner
 from mesh.model.ports import (
@@ -79,6 +79,12 @@ class Workloads:
         self.is_complete = not nodes.meta.is_less
         self.proxies = [service for row in nodes.value for service in row.services if service.proxy is not None]
         self.native = {service.service for row in nodes.value for service in row.services if service.connect_native}
+        self.terminating = {  # the nodes and names of terminating gateways
+            (row.node.node, fold(one.service))
+            for row in nodes.value
+            for one in row.services
+            if one.kind == TERMINATING_KIND
+        }
         sidecars = list(_sidecars(nodes.value))
         self.names = {fold(service.service) for row in nodes.value for service in row.services}
         if self.is_complete:

@@ -262,7 +262,7 @@ class Api:
                 notes=partial(self._notes, backend),
                 edges=lambda since_s: backend.ask(EdgesGatherCall(since_s)),
             ).routes(),
-            *ConfigApi(backend, datacenter, runtime).routes(),
+            *ConfigApi(backend, datacenter, runtime, members).routes(),
             *ResourcesApi(
                 backend,
                 datacenter,

@@ -138,6 +138,11 @@ class CallerAccess:
         callers = self._sources(names) - {self._gateway}
         return all(self._permissions(one, _Names((name,)), is_http=True) == _DENY for one in callers for name in names)
 
+    def denies_gateway(self, host: str) -> bool:
+        """Return whether an intention denies the gateway's own calls to an external host."""
+        rule = self._intention(self._gateway, host)
+        return rule is not None and _limits(rule) and not rule.permissions
+
     def _sources(self, destinations: Iterable[str]) -> set[str]:
         return {WILDCARD, *(source for name in {self._gateway, WILDCARD, *destinations} for source in self._of(name))}
 

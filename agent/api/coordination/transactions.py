@@ -1,7 +1,7 @@
 """/v1/txn: atomic transactions on the KV store and the catalog."""
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NotRequired, TypedDict
 
 from msgspec.structs import replace
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from agent.api.common import answers
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import check_shape, kv_shape, node_service_shape, node_shape
+from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import check_row, node_row, service_row, with_upstream_types
 from agent.definitions.fields import refuse_tenancy
 from agent.http.body_types import Schema, describe_body
@@ -46,6 +47,7 @@ from mesh.model.transaction import (
     is_read,
     require_bounded_reads,
 )
+from mesh.traffic.proxy_keys import ignored_keys
 
 _KINDS = ("KV", "Node", "Service", "Check", "Session")
 _KV = ("Verb", "Key", "Value", "Flags", "Index", "Session", "Namespace", "Partition")
@@ -115,7 +117,7 @@ class TransactionsApi(StateFamily):
                 summary="Run several read and write operations atomically",
                 answer=TransactionResult,
                 others=(Answer(409, TransactionFailure, "Rolled back; lists the failed operations"),),
-                headers=READ_HEADERS[1:],
+                headers=(*READ_HEADERS[1:], WARNING),
             ),
         )
 
@@ -152,7 +154,14 @@ class TransactionsApi(StateFamily):
         require_applied(applied)
         assert isinstance(applied, Applied)
         assert applied.transaction is not None, "an applied transaction has a result"
-        return await _response(applied.transaction)
+        notices = [] if applied.transaction.errors else list(_notices(operations))
+        return await _response(applied.transaction, warning_headers("transaction", notices))
+
+
+def _notices(operations: Iterable[Operation]) -> Iterator[str]:
+    for service in (one.service for one in operations if isinstance(one, ServiceOperation)):
+        if service.proxy is not None:
+            yield from (f"service {service.service_id}: {text}" for text in ignored_keys(service.proxy))
 
 
 def _as_first_released(operation: Operation) -> Operation:

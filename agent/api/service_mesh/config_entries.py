@@ -1,10 +1,11 @@
 """/v1/config: config entries."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Never, TypedDict
 
 from agent.analysis.policy_findings import PolicyChecks
+from agent.analysis.workloads import MemberTags
 from agent.api.common import answers
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filtered
@@ -57,10 +58,12 @@ class EmptyObject(TypedDict):
 class ConfigApi(StateFamily):
     """The config entry endpoints. The state machine rejects invalid entries."""
 
-    def __init__(self, backend: Backend, datacenter: str, runtime: Runtime) -> None:
+    def __init__(
+        self, backend: Backend, datacenter: str, runtime: Runtime, members: Callable[[], MemberTags] = dict
+    ) -> None:
         super().__init__(backend, datacenter)
         self._runtime = runtime
-        self._checks = PolicyChecks(dict)
+        self._checks = PolicyChecks(members)
         self._statuses = EntryStatuses(datacenter)
 
     def routes(self) -> Sequence[Route]:

@@ -6,10 +6,13 @@ from typing import TypedDict, cast
 
 from msgspec.structs import replace
 
+from agent.analysis.policy_findings import PolicyChecks
 from agent.api.common import answers
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import intention_shape
+from agent.api.common.warnings import WARNING, warning_headers
 from agent.definitions.config_entry import canonical_permissions
+from agent.http.messages import TextHeaders
 from agent.http.request import (
     NOT_FOUND,
     READ,
@@ -27,6 +30,7 @@ from agent.system.runtime import Runtime
 from mesh.authz import authorize
 from mesh.errors import InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
+from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import intention_name_problem, split_label
 from mesh.model.intention import Intention, IntentionAction, peer_source, split_source
 from mesh.model.query import GetConfigEntry, GetIntention, ListIntentions, MatchIntentions, ReadOptions
@@ -61,6 +65,7 @@ class IntentionsApi(StateFamily):
         super().__init__(backend, datacenter)
         self._runtime = runtime
         self._default_allow = default_allow
+        self._checks = PolicyChecks(dict)
 
     def routes(self) -> Sequence[Route]:
         return (
@@ -79,6 +84,7 @@ class IntentionsApi(StateFamily):
                 body=_FIELDS,
                 summary="Create an intention with an ID (deprecated)",
                 answer=answers.Created,
+                headers=(WARNING,),
             ),
             Route(
                 "GET",
@@ -97,6 +103,7 @@ class IntentionsApi(StateFamily):
                 body=_FIELDS,
                 summary="Create or update the intention for a source and destination",
                 answer=bool,
+                headers=(WARNING,),
             ),
             Route(
                 "DELETE",
@@ -139,6 +146,7 @@ class IntentionsApi(StateFamily):
                 summary="Replace an intention by ID (deprecated)",
                 answer=answers.Created,
                 others=(NOT_FOUND,),
+                headers=(WARNING,),
             ),
             Route(
                 "DELETE",
@@ -162,9 +170,9 @@ class IntentionsApi(StateFamily):
 
     async def _put_exact(self, request: ApiRequest) -> ApiResponse:
         source, destination = _pair(request)
-        return json_response(
-            await self._upsert(request, self._intention(Fields(request.json(), _FIELDS), source, destination))
-        )
+        intention = self._intention(Fields(request.json(), _FIELDS), source, destination)
+        is_written, warnings = await self._upsert(request, intention)
+        return json_response(is_written, headers=warnings)
 
     async def _delete_exact(self, request: ApiRequest) -> ApiResponse:
         source, destination = _pair(request)
@@ -233,8 +241,8 @@ class IntentionsApi(StateFamily):
         existing = await self._backend(request).read(GetIntention(source, destination), ReadOptions())
         if existing.value is not None and not existing.value.is_replicated:
             raise _duplicate(source, destination)
-        await self._upsert(request, intention)
-        return json_response({"ID": intention_id})
+        _, warnings = await self._upsert(request, intention)
+        return json_response({"ID": intention_id}, headers=warnings)
 
     async def _get_by_id(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListIntentions())
@@ -255,12 +263,12 @@ class IntentionsApi(StateFamily):
         if taken.intention_id != intention_id:
             raise _duplicate(source, old.destination)
         changed = self._intention(fields, source, old.destination, intention_id)
-        await self._upsert(request, replace(changed, created_at_s=old.created_at_s))
+        _, warnings = await self._upsert(request, replace(changed, created_at_s=old.created_at_s))
         # Older servers do not rename in one step, so delete the intention of the previous source if it remains.
         for row in (await self._agents_own.read(MatchIntentions("destination", old.destination), ReadOptions())).value:
             if row.intention_id == intention_id and fold(row.source) != fold(source):
                 require_applied(await self._backend(request).apply(IntentionDelete(row.source, row.destination)))
-        return json_response({"ID": intention_id})
+        return json_response({"ID": intention_id}, headers=warnings)
 
     async def _delete_by_id(self, request: ApiRequest) -> ApiResponse:
         rows = await self._agents_own.read(ListIntentions(), ReadOptions())
@@ -269,13 +277,19 @@ class IntentionsApi(StateFamily):
         command = IntentionDelete(old.source, old.destination)
         return json_response(require_applied(await self._backend(request).apply(command)))
 
-    async def _upsert(self, request: ApiRequest, intention: Intention) -> bool:
+    async def _upsert(self, request: ApiRequest, intention: Intention) -> tuple[bool, TextHeaders]:
+        """Write an intention. Return whether it was applied, and the `Warning` headers for its permissions."""
         if intention.permissions:
             # Validating them compiles patterns and reveals the service's protocol. This read denies other callers.
             await self._backend(request).read(MatchIntentions("destination", intention.destination), ReadOptions())
         require_intention(intention, _RULE)
         await check_rules(self._agents_own, (intention,), datacenter=self._datacenter)
-        return require_applied(await self._backend(request).apply(IntentionUpsert(intention)))
+        source = {"Name": intention.source, "Permissions": list(intention.permissions)}
+        entry = ConfigEntry(SERVICE_INTENTIONS, intention.destination, {"Sources": [source]})
+        found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
+        is_written = require_applied(await self._backend(request).apply(IntentionUpsert(intention)))
+        notices = [f"{one.text}; {one.advice}" for one in found]
+        return is_written, warning_headers(f"{entry.kind} {entry.name}", notices)
 
     def _intention(self, fields: Fields, source: str, destination: str, intention_id: str = "") -> Intention:
         """Build an intention from the service `source` to the service `destination` out of the request body `fields`.

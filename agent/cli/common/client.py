@@ -282,10 +282,11 @@ class Api:
         return answer
 
 
-def print_warnings(response: httpx.Response) -> None:
-    """Print the notices in the `Warning` headers of a response to stderr."""
+def print_warnings(response: httpx.Response, printed: Sequence[str] = ()) -> None:
+    """Print the notices in the `Warning` headers of a response to stderr, except those in a `printed` message."""
     for notice in notices_in(response.headers.get("Warning", "")):
-        click.echo(f"Note: {notice}", err=True)
+        if not any(notice in one for one in printed):
+            click.echo(f"Note: {notice}", err=True)
 
 
 def notices_in(warnings: str) -> list[str]:

@@ -56,20 +56,20 @@ _cas = click.option(
 def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
     """Write the config entry in FILE (HCL, JSON, YAML or TOML; `-` is standard input)."""
     api = connect()
-    body, entry = _entry(api, file)
+    body, entry, printed = _entry(api, file)
     kind, name = entry.kind, entry.name
     response = api.call("PUT", "/v1/config", {"cas": modify_index} if cas else None, body=body)
     if response.json() is not True:
         api.fail(f"did not write {kind}/{name}: {_moved_on(kind, name, modify_index)}")
     click.echo(f"Config entry written: {kind}/{name}")
     note_local_write(api)
+    print_warnings(response, printed)
     if kind == SERVICE_INTENTIONS:
-        print_warnings(response)  # they depend on the catalog; `_entry` has printed those of other kinds
         tell_unknown(api, (name, *(rule.source for rule in intentions_of(entry))))
 
 
-def _entry(api: Api, file: str) -> tuple[dict[str, Json], ConfigEntry]:
-    """Read a config entry file, and return both its raw body and the parsed entry.
+def _entry(api: Api, file: str) -> tuple[dict[str, Json], ConfigEntry, list[str]]:
+    """Read a config entry file and print its notices. Return its raw body, the parsed entry and those notices.
 
     The entry is validated here, because the agent cannot report the file and line of an error.
     """
@@ -81,7 +81,7 @@ def _entry(api: Api, file: str) -> tuple[dict[str, Json], ConfigEntry]:
         api.fail(str(error))
     for text in notices:
         click.echo(f"Note: {text}", err=True)
-    return cast(dict[str, Json], document.tree), entry
+    return cast(dict[str, Json], document.tree), entry, notices
 
 
 def _moved_on(kind: str, name: str, modify_index: int) -> str:

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, Json, connect, segment
+from agent.cli.common.client import Api, CallFailed, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.local_writes import note_local_write
@@ -106,18 +106,19 @@ def _create(api: Api, rule: dict[str, Json], *, replace: bool) -> None:
         api.fail("an intention needs a SourceName and a DestinationName; for a config entry, use `mesh config write`")
     existing = _exact(api, source, destination)
     if not isinstance(existing, dict):
-        api.call("POST", _PATH, body=rule)
+        response = api.call("POST", _PATH, body=rule)
     elif not replace:
         try:
-            api.attempt("POST", _PATH, body=rule)  # succeeds if the existing one is the primary datacenter's
+            response = api.attempt("POST", _PATH, body=rule)  # succeeds if the existing one is replicated
         except CallFailed as error:
             exists = f"an intention for {source} => {destination} already exists; use -replace to overwrite it"
             api.fail(exists if "duplicate intention" in str(error) else str(error))
     elif existing.get("ID"):
-        api.put(f"{_PATH}/{existing['ID']}", body=rule)
+        response = api.call("PUT", f"{_PATH}/{existing['ID']}", body=rule)
     else:
-        api.put(f"{_PATH}/exact", {"source": source, "destination": destination}, body=rule)
+        response = api.call("PUT", f"{_PATH}/exact", {"source": source, "destination": destination}, body=rule)
     click.echo(f"Created: {_line(rule)}")
+    print_warnings(response)
 
 
 def _line(rule: dict[str, Json]) -> str:

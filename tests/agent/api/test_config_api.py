@@ -463,3 +463,11 @@ async def test_a_catalog_registration_and_an_intention_report_their_notices_in_a
     permission = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-request-id", "Exact": "a"}]}}
     entry = {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Permissions": [permission]}]}
     assert "where Envoy runs the proxy of api" in (await api.put("/v1/config", entry)).headers["warning"]
+    for rule, is_reported in (({"Permissions": [permission]}, True), ({"Action": "allow"}, False)):
+        response = await api.put("/v1/connect/intentions/exact", rule, source="blog", destination="api")
+        assert (response.text, "where Envoy runs" in response.headers.get("warning", "")) == ("true", is_reported)
+    for verb, status in (("set", 200), ("cas", 409)):
+        service = {"Verb": verb, "Node": "n1", "Service": sidecar | {"ID": "api-proxy"}}
+        response = await api.put("/v1/txn", [{"Service": service}])
+        is_reported = "service api-proxy: the unknown key" in response.headers.get("warning", "")
+        assert (response.status_code, is_reported) == (status, status == 200)

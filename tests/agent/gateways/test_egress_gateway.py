@@ -280,3 +280,15 @@ async def test_an_explanation_has_the_decision_of_the_egress_gateway(front, inte
     found = await with_gateways(found, partial(explain_url, backend, state, **options))
     assert (found.admission.status, reason in found.admission.reason) == (status, True), found.admission
     assert status != 200 or found.extras[-1].startswith(f"then at the gateway out: to {PAY}")
+
+
+async def test_a_host_that_allows_its_callers_but_not_the_gateway_is_reported_with_the_missing_intention():
+    backend = MemoryBackend()
+    proposed = [one.entry for one in read(MUTUAL, *HOSTS).accepted]
+    state = await GatewayReader("dc1", lambda: 0.0).read(backend, ReadOptions(), proposed)
+    for one in (Intention("web", PAY), Intention("*", PAY, "deny")):
+        await backend.apply(IntentionUpsert(one))
+    (found,) = await egress_findings(backend, state, "dc1", True)
+    assert (found.code, found.advice) == ("egress-denied", f"mesh intention create -replace edge {PAY}")
+    await backend.apply(IntentionUpsert(Intention("edge", PAY)))
+    assert await egress_findings(backend, state, "dc1", True) == ()

@@ -306,3 +306,16 @@ async def test_a_limit_that_an_upgrade_puts_into_effect_is_reported_until_then(e
     found = await findings(backend, tags=CURRENT | {VERSION_TAG: "0.3.0"})
     assert [(code, text in one) for code, one in found.items()] == ([("changed-meaning", True)] if text else [])
     assert await findings(backend, tags=CURRENT | {VERSION_TAG: "0.4.0"}) == {}
+
+
+@pytest.mark.parametrize(
+    ("version", "allowed", "codes"),
+    [("0.3.0", ["192.0.2.0/24"], ["older-agent"]), ("0.4.0", ["192.0.2.0/24"], []), ("0.3.0", [], [])],
+)
+async def test_allowed_addresses_that_a_gateways_agent_ignores_are_reported_from_the_write_on(version, allowed, codes):
+    entry = ConfigEntry("terminating-gateway", "out", {"Services": [{"Name": "db", "AllowedAddresses": allowed}]})
+    backend, checks = await cluster(), PolicyChecks(lambda: {"n1": CURRENT | {VERSION_TAG: version}})
+    await backend.apply(Register(Node("n1", "10.0.0.1"), service=Service("out", "out", kind="terminating-gateway")))
+    assert [one.code for one in await checks.of_resources(backend, (entry,), (), ReadOptions())] == codes
+    await backend.apply(EntriesApply(written=(entry,)))
+    assert [one.code for one in await checks.of_all(backend)] == codes
