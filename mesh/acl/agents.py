@@ -59,7 +59,7 @@ class AgentRights(Rights):
         return super().allows(resource, access, name)
 
     def denial(
-        self, resource: Resource, access: Access, name: str = "", *, is_prefix: bool = False
+        self, resource: Resource, access: Access, name: str = "", *, is_prefix: bool = False, suggests: bool = True
     ) -> PermissionDenied:
         """Return the PermissionDenied error for a permission that the agent lacks.
 

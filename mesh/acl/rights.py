@@ -144,9 +144,9 @@ class Rights:
             raise self.denial(resource, "write", prefix, is_prefix=True)
 
     def denial(
-        self, resource: Resource, access: Access, name: str = "", *, is_prefix: bool = False
+        self, resource: Resource, access: Access, name: str = "", *, is_prefix: bool = False, suggests: bool = True
     ) -> PermissionDenied:
-        """Return the error for a missing permission.
+        """Return the error for a missing permission. If it `suggests`, it has the command that grants it.
 
         Set `is_prefix` if the permission is needed on all names that begin with `name`.
         """
@@ -164,7 +164,8 @@ class Rights:
                 "does not specify a token."
             )
         text = f"Permission denied: token with AccessorID '{self.accessor}' {lacking}"
-        if _ACCESSOR.fullmatch(self.accessor) is None or not name.isprintable():  # an agent, or a name unsafe to paste
+        # An agent has no token to change, and a name may be unsafe to paste.
+        if not suggests or _ACCESSOR.fullmatch(self.accessor) is None or not name.isprintable():
             return PermissionDenied(text)
         return PermissionDenied(f"{text}. To grant it: mesh acl grant {self.accessor} {permission}{of_name}")
 

@@ -48,7 +48,8 @@ class _NeedsOperator(Exception):
 def require_operator(rights: Rights, reason: str) -> None:
     """Raise PermissionDenied, with the reason why it is needed, unless the caller has mesh:write."""
     if not rights.allows("mesh", "write"):
-        raise PermissionDenied(f"{rights.denial('mesh', 'write')}\nReason: {reason}")
+        is_team = rights.actual.allows_any("service", "write")  # mesh:write would give it the routes of all teams
+        raise PermissionDenied(f"{rights.denial('mesh', 'write', suggests=not is_team)}\nReason: {reason}")
 
 
 def depends_on_other_entries(rights: Rights, command: Command) -> bool:

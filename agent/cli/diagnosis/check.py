@@ -186,7 +186,9 @@ def _of_servers(queries: Queries) -> Iterator[Finding]:
 
 
 def _of_updates(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
-    look = partial(proxy_findings.of_updates, own_node=own.debug_config.get("NodeName", "") if own else "")
+    tls = queries.cached("/v1/operator/tls", findings.AgentsTls)
+    node = own.debug_config.get("NodeName", "") if own else ""
+    look = partial(proxy_findings.of_updates, own_node=node, revoked=tls.revoked if tls else ())
     return queries.evaluate("cluster", "/v1/mesh/proxies", proxy_findings.ProxyList, look, params={"unsynced": "true"})
 
 

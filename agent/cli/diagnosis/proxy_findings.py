@@ -1,6 +1,6 @@
 """Findings of `mesh check` about agents and proxies anywhere in the datacenter that get no updates."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 import msgspec
@@ -50,9 +50,13 @@ def age_text(age_s: float | None) -> str:
     return "-" if age_s is None else format_duration(round(age_s))
 
 
-def of_updates(found: ProxyList, own_node: str = "") -> Iterator[Finding]:
-    """Report stale agents, and the proxies that are behind their agents. Those on `own_node` have other findings."""
-    if stale := sorted(found.stale_agents, key=lambda one: -one.age_seconds):
+def of_updates(found: ProxyList, own_node: str = "", revoked: Collection[str] = ()) -> Iterator[Finding]:
+    """Report stale agents, and the proxies that are behind their agents.
+
+    The proxies on `own_node` have other findings. So do the `revoked` nodes, which must get no updates.
+    """
+    agents = (one for one in found.stale_agents if one.node not in revoked)
+    if stale := sorted(agents, key=lambda one: -one.age_seconds):
         names = some_names([f"{one.node} ({age_text(one.age_seconds)})" for one in stale])
         text = f"{names}: alive in gossip, but no updates arrive there, so sidecars and DNS miss changes, even a deny"
         fix = f"open the servers' port 8300 to {stale[0].node}; if it is open, run `mesh check` on that host"
@@ -64,7 +68,7 @@ def of_updates(found: ProxyList, own_node: str = "") -> Iterator[Finding]:
     else:
         yield Finding("cluster", "updates", "well", "no agent is stale")
     for state, (level, problem, fix) in _FAULTS.items():
-        behind = [one for one in found.proxies if one.state == state and one.node != own_node]
+        behind = [one for one in found.proxies if one.state == state and one.node not in (own_node, *revoked)]
         if lasting := [one for one in behind if level == "failure" or (one.age_seconds or 0.0) >= LASTING_S]:
             names = some_names([f"{one.proxy_id} on {one.node} ({age_text(one.age_seconds)})" for one in lasting])
             yield Finding("services", "proxies", level, f"{names}: out of date, because {problem}", fix)

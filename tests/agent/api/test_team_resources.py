@@ -13,8 +13,9 @@ from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.rpc.traffic_calls import EdgesGatherCall
 from agent.system.runtime import Runtime
+from mesh.acl.rights import Rights
 from mesh.errors import PermissionDenied
-from mesh.gateways.resource_access import without_resources
+from mesh.gateways.resource_access import require_operator, without_resources
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants
 from mesh.model.command import AclModeSet, AclSet, EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
@@ -198,6 +199,19 @@ async def test_a_team_neither_sees_nor_replaces_nor_deletes_the_resource_of_anot
     for method in ("GET", "DELETE"):
         await denial(send, "shop", method=method, path="/v1/resources/HTTPRoute/default/billing")
         await applied(send, "shop", method=method, path="/v1/resources/HTTPRoute/default/shop")
+
+
+async def test_a_team_is_told_that_a_resource_does_not_exist(send):
+    for method in ("GET", "DELETE"):
+        assert (await send("shop", method=method, path="/v1/resources/HTTPRoute/default/x")).status_code == 404
+
+
+@pytest.mark.parametrize(("access", "is_suggested"), [("write", False), ("read", True)])
+def test_a_denial_does_not_suggest_mesh_write_for_a_team(access, is_suggested):
+    caller = Rights(rules(f"service:{access}:shop"), accessor="5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c")
+    with pytest.raises(PermissionDenied, match="Reason: an overlap") as denied:
+        require_operator(caller, "an overlap")
+    assert ("mesh acl grant" in str(denied.value)) == is_suggested
 
 
 async def test_a_route_attaches_only_to_a_gateway_that_allows_it(send):
