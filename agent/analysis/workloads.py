@@ -52,8 +52,8 @@ class Workload(NamedTuple):
     release: Release
     port_name: str = ""  # set if the sidecar has several ports
     is_never_http: bool = False
-    is_tcp_by_name: bool = False  # nothing but its name `tcp` declares that protocol
     is_gateway: bool = False  # its clients are outside the mesh, so no intention applies to them
+    is_tcp_by_name: bool = False  # nothing but its name `tcp` declares that protocol
     is_envoy: bool = False  # its registration names an external owner
     is_proxied: bool = False  # it is a gateway with trusted proxies
 
@@ -108,7 +108,8 @@ class Workloads:
                 release_of(members.get(node)),
                 port.name if len(proxy.local_service_ports) > 1 else "",
                 is_never_http(port),
-                is_tcp_only_by_name(port) and with_defaults(proxy, self.config).config.get("protocol") != "tcp",
+                is_tcp_by_name=is_tcp_only_by_name(port)
+                and with_defaults(proxy, self.config).config.get("protocol") != "tcp",
                 is_envoy=registered_owner(service) == "external",
             )
             for node, service, proxy in sidecars

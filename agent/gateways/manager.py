@@ -102,7 +102,7 @@ class GatewayManager:
             host.leaves.subscribe(lambda service, _leaf: self._leaf_changed(service)),
             host.leaves.subscribe_roots(lambda _roots: self._changed(*self._instances)),
             host.credentials.subscribe(lambda _proxy_ids: self._changed(*self._instances)),
-            host.tokens.changes.add(lambda: self._changed(*self._instances)),
+            *([host.tokens.changes.add(lambda: self._changed(*self._instances))] if host.tokens else ()),
             host.intention_default.subscribe(lambda: self._changed(*self._instances)),
             host.key_sets.subscribe(lambda _source: self._changed(*self._instances)),
         ]
@@ -178,7 +178,8 @@ class GatewayManager:
             if service is not None and service.kind in GATEWAY_KINDS:
                 declaration = self._registrations.declarations.get(service.service_id)
                 self._registered[group_of(service)] = Registration(service, declaration)
-        self._host.tokens.follow(one.service.service_id for one in self._registered.values())
+        if self._host.tokens:
+            self._host.tokens.follow(one.service.service_id for one in self._registered.values())
         are_enforced = self._host.acls_enforced()
         if changed or are_enforced != self._are_acls_enforced:
             self._are_acls_enforced = are_enforced

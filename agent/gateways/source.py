@@ -73,7 +73,6 @@ class GatewayHost:
     workers: HostWorkers
     key_sets: KeySets
     credentials: Credentials
-    tokens: GatewayTokens
     intention_default: IntentionDefault
     facts: HostFacts
     tracing: Tracing
@@ -82,6 +81,7 @@ class GatewayHost:
     servers: ServerList
     external: ExternalProxies
     rendering: trio.Lock = field(default_factory=trio.Lock)  # the gateways share a compiler, which threads use
+    tokens: GatewayTokens | None = None
 
 
 class Registration(NamedTuple):

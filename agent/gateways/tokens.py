@@ -28,7 +28,7 @@ class GatewayTokens:
     """The keeper of the gateways' tokens. `changes` is notified when the result of `is_lost` changes."""
 
     def __init__(
-        self, state: LocalState, backend: Datacenter, requests: OpenRequests, acls_enforced: Callable[[], bool]
+        self, state: LocalState, backend: Datacenter, requests: OpenRequests | None, acls_enforced: Callable[[], bool]
     ) -> None:
         self._state = state
         self._backend = backend
@@ -97,15 +97,16 @@ class GatewayTokens:
         while True:
             self._stale = trio.Event()
             with ExitStack() as watches:
-                await self._look_up(self._secrets, watches)
+                if self._requests is not None:
+                    await self._look_up(self._requests, self._secrets, watches)
                 with trio.move_on_after(LOOK_S if self._secrets else math.inf):
                     await self._stale.wait()
 
-    async def _look_up(self, secrets: set[str], watches: ExitStack) -> None:
+    async def _look_up(self, requests: OpenRequests, secrets: set[str], watches: ExitStack) -> None:
         lost = set()
         for secret in sorted(secrets):
-            grant = await self._requests.grant(secret)
-            watches.enter_context(self._requests.watch(secret, grant, lambda _grant: self._stale.set()))
+            grant = await requests.grant(secret)
+            watches.enter_context(requests.watch(secret, grant, lambda _grant: self._stale.set()))
             if grant.rights is None and (grant.failure is None or secret in self._lost):
                 lost.add(secret)
         if lost != self._lost:

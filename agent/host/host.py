@@ -118,7 +118,7 @@ class Host:
         cluster_size: Callable[[], int],
         time: ClusterTime,
         servers: ServerList,
-        requests: OpenRequests,
+        requests: OpenRequests | None = None,
         file_token: Callable[[], str] = str,
         acls_enforced: Callable[[], bool] = bool,
     ) -> None:
@@ -290,7 +290,7 @@ class Host:
             token_for=self.state.token_for,
         )
 
-    def _make_credentials(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests) -> Credentials:
+    def _make_credentials(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests | None) -> Credentials:
         rng, node = self._runtime.random_source("credentials"), self._config.node_name
         self._certificate_dirs = self._config.certificate_dirs
         authorize = partial(authorize_file, self.state, requests, self.owners.is_external)

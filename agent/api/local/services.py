@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from typing import Protocol, cast, get_args
 
 import msgspec
@@ -122,7 +123,7 @@ class AgentServicesApi:
         datacenter: str,
         *,
         written: Callable[[], Awaitable[None]],
-        gateway_tokens: GatewayTokens,
+        gateway_tokens: GatewayTokens | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -327,7 +328,8 @@ class AgentServicesApi:
                 self._state.tenants.require_names(part.service, request.rights)
         token = request.token
         # A token in the definition is the service's own already.
-        async with self._gateway_tokens.issued(definition.service, "" if definition.token else token) as own:
+        tokens, parent = self._gateway_tokens, "" if definition.token else token
+        async with tokens.issued(definition.service, parent) if tokens else nullcontext("") as own:
             await self._state.add_service(
                 definition, replace_checks=replace_checks, token=token, rights=request.rights, gateway_token=own
             )
@@ -354,7 +356,8 @@ class AgentServicesApi:
         own = self._state.gateway_token_of(service.service_id)
         await self._state.remove_service(request.captures["id"])
         await self._written()
-        await self._gateway_tokens.delete(own)
+        if self._gateway_tokens:
+            await self._gateway_tokens.delete(own)
         return empty_response()
 
     async def _register_check(self, request: ApiRequest) -> ApiResponse:

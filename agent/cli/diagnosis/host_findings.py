@@ -103,7 +103,9 @@ def _name(user_id: int) -> str:
         return f"user {user_id}"
 
 
-def of_redirections(transparent: frozenset[str] | None, gossip_port: int, members: object) -> Iterator[Finding]:
+def of_redirections(
+    transparent: frozenset[str] | None, gossip_port: int = 8301, members: object = None
+) -> Iterator[Finding]:
     """Check that the rules of `mesh redirect-traffic` match the transparent proxies.
 
     `transparent` holds the IDs of those proxies, or is None if they are unknown. `gossip_port` is the local agent's,

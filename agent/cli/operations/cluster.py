@@ -110,7 +110,7 @@ def leave(**_: object) -> None:
     help="Reload the local agent with this process ID, without the API. Needs root or the agent's user, and no token.",
 )
 @api_flags
-def reload(pid: int | None, **_: object) -> None:
+def reload(pid: int | None = None, **_: object) -> None:
     """Reload the agent's configuration, and print the changed keys that need a restart."""
     if pid is None:
         print_warnings(connect().call("PUT", "/v1/agent/reload"))
