@@ -2,7 +2,6 @@
 
 import logging
 import random
-import socket
 import ssl
 from collections import Counter, deque
 from collections.abc import Callable, Collection
@@ -11,7 +10,7 @@ import trio
 
 from agent.logs.repeats import RepeatedLog
 from agent.net.addresses import Address
-from agent.rpc.connection import RECONNECT_S_MIN, Distrusted, open_connection
+from agent.rpc.connection import RECONNECT_S_MIN, Distrusted, enable_keepalive, open_connection
 from agent.rpc.frames import Hello, Purpose, close_quietly, frame, message_frame, send_all
 from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, is_secured_alike
 from agent.system.backoff import backoff_s
@@ -24,7 +23,7 @@ QUEUED_MESSAGES_MAX = 512
 QUEUED_BYTES_MAX = 32 * 1024 * 1024
 # Half an election timeout, as in hashicorp/raft: a restarted server may soon be needed for a quorum.
 RECONNECT_S_MAX = 0.5
-STANDBY_INTERVAL_S = 5  # for opening idle connections to other voters, and for the kernel's keepalive probes on them
+STANDBY_INTERVAL_S = 5  # for opening idle connections to other voters
 
 Resolve = Callable[[str], Address | None]
 
@@ -167,9 +166,7 @@ class RaftTransport:
         dialled = self._dial(address)
         stream, plain, _, _ = await open_connection(address, Purpose.RAFT, dialled)
         try:
-            plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
-                plain.setsockopt(socket.IPPROTO_TCP, option, STANDBY_INTERVAL_S)
+            enable_keepalive(plain)
             await send_all(stream, message_frame(Hello(self._node_id, link.peer_id)))
         except BaseException:
             await close_quietly(stream)

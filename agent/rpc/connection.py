@@ -25,6 +25,7 @@ from agent.rpc.tls_stream import TlsStream
 from mesh.errors import InvalidIdentity, MeshError, ProtocolError, Unreachable
 
 CONNECT_DEADLINE_S = 5.0
+_KEEPALIVE_S = 5
 IN_FLIGHT_MAX = 4096  # in-flight calls per connection; the pool opens further connections for more
 SERVER_SNI = "server.mesh.invalid"  # the TLS server name that servers send, so that their handshakes go first
 PING_INTERVAL_S_MAX = 25.0  # at a server with many connections; two intervals fit into its idle timeout
@@ -50,6 +51,13 @@ def tune_socket(stream: trio.SocketStream) -> None:
     stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT_MS)
+
+
+def enable_keepalive(stream: trio.SocketStream) -> None:
+    """Make the kernel probe an idle connection, so that it fails if the peer has gone or has closed it unnoticed."""
+    stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+        stream.setsockopt(socket.IPPROTO_TCP, option, _KEEPALIVE_S)
 
 
 class Distrusted(Unreachable):

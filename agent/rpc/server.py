@@ -16,7 +16,7 @@ from agent.logs.repeats import RepeatedLog
 from agent.net.batch_listener import BatchListener
 from agent.net.spare_descriptors import KEPT_BY_RPC, refill_spares
 from agent.rpc.caller import UNKNOWN, Caller
-from agent.rpc.connection import IN_FLIGHT_MAX, PING_INTERVAL_S_MAX, leaves_of, tune_socket
+from agent.rpc.connection import IN_FLIGHT_MAX, PING_INTERVAL_S_MAX, enable_keepalive, leaves_of, tune_socket
 from agent.rpc.failures import error_to_failure
 from agent.rpc.frames import (
     CALL_BYTES_MAX,
@@ -234,6 +234,7 @@ class RpcServer:
             opened = self._open[scope] = _Opened(peer, caller, certificate, None, purpose)
             try:
                 if purpose is Purpose.RAFT:
+                    enable_keepalive(plain)
                     await self._serve_raft(stream, caller)
                 elif purpose is Purpose.SUBSCRIPTIONS:
                     await self._serve_subscriber(stream, plain, caller)
@@ -367,8 +368,8 @@ class RpcServer:
         name = self._name_of(sender_id)
         if caller.node and name not in ("", caller.node):
             raise ProtocolError(f"the Raft sender claims to be server {name} but has the certificate of {caller.node}")
-        # Followers do not send to each other, so a Raft connection may be idle indefinitely. The socket's own timeouts
-        # detect a leader that has disappeared.
+        # Followers do not send to each other, so a Raft connection may be idle indefinitely. TCP keepalive detects a
+        # peer that has disappeared.
         while (data := await frames.read(idle_s=math.inf)) is not None:
             self.counters["raft_messages_received"] += 1
             self._receive_raft(sender_id, data)

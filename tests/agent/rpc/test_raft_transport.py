@@ -1,6 +1,7 @@
 """Raft's messages between servers: in order, and dropped rather than waited for."""
 
 import random
+from pathlib import Path
 
 import trio
 
@@ -8,6 +9,8 @@ from agent.raft.transport import QUEUED_MESSAGES_MAX, STANDBY_INTERVAL_S, RaftTr
 from agent.rpc import RpcServer
 from tests.agent.rpc.rpc_pair import Service, listen
 from tests.support.host.deadlines import DEADLINE_S
+
+ESTABLISHED, KEEPALIVE_TIMER = "01", "02"  # in /proc/net/tcp
 
 
 async def test_raft_messages_arrive_in_order_and_again_after_the_peer_restarts(nursery):
@@ -81,3 +84,20 @@ async def test_a_voter_connects_to_other_voters_before_it_has_a_message(nursery,
     transport.send("s2", b"vote")
     await trio.sleep(1)
     assert (server.counters["connections_accepted"], service.raft) == (1, [("s1", b"vote")])
+
+
+async def test_both_ends_probe_an_idle_raft_connection(nursery):
+    service = Service()
+    listeners, address = await listen()
+    await nursery.start(RpcServer(service.handle, receive_raft=service.receive_raft).serve, listeners)
+    transport = RaftTransport("s1", lambda _: address, random.Random(1))
+    await nursery.start(transport.run)
+    transport.send("s2", b"vote")
+
+    def timers() -> list[str]:
+        rows = (line.split() for line in Path("/proc/self/net/tcp").read_text().splitlines())
+        return [row[5][:2] for row in rows if f"0100007F:{address[1]:04X}" in row[1:3] and row[3] == ESTABLISHED]
+
+    with trio.fail_after(DEADLINE_S):
+        while timers() != [KEEPALIVE_TIMER] * 2:
+            await trio.sleep(0.005)
