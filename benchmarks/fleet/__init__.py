@@ -18,7 +18,9 @@ from benchmarks.fleet.comparison import compare
 from benchmarks.fleet.workload import Workload
 from benchmarks.peers import find_mesh, is_compiled
 
-SCENARIOS = {row.__name__: row for row in (rows.rest, rows.flip, rows.unrelated, rows.leader, rows.restart)}
+SCENARIOS = {
+    row.__name__: row for row in (rows.rest, rows.flip, rows.unrelated, rows.departed, rows.leader, rows.restart)
+}
 ROWS = (*SCENARIOS, "real")
 INSTANCES_PER_AGENT = 10
 

@@ -189,9 +189,18 @@ class Fleet:
 
     def start_sidecars(self) -> None:
         """Start the sidecars of the simulated agents, and wait until all are current."""
-        for generator in self._generators:
-            _send(generator, "start_sidecars")
-        self._results(SET_UP_S)
+        self._command("start_sidecars")
+
+    def run_jobs(self, count: int) -> None:
+        """Make each simulated agent run `count` services with sidecars, which then depart."""
+        self._command("run_jobs", count, timeout_s=count * SET_UP_S)
+        self._wait_registered()
+
+    def rotate_root(self) -> None:
+        """Replace the service CA's root, and wait until all simulated sidecars have a new certificate."""
+        leader, config = self.leader(), {"PrivateKeyBits": 384, "CSRMaxPerSecond": 0}
+        leader.put("/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
+        self._command("wait_root", json.loads(leader.get("/v1/connect/ca/roots"))["ActiveRootID"])
 
     def flip(self) -> None:
         """Change the health of one instance of the popular service."""
@@ -200,9 +209,12 @@ class Fleet:
 
     def wait_current(self, timeout_s: float) -> int:
         """Wait until the simulated agents have received the last flip. Return how many have not by the deadline."""
+        return sum(self._command("wait_current", self.status, timeout_s, timeout_s=timeout_s + SET_UP_S))
+
+    def _command(self, *command: object, timeout_s: float = SET_UP_S) -> list[int]:
         for generator in self._generators:
-            _send(generator, "wait_current", self.status, timeout_s)
-        return sum(self._results(timeout_s + SET_UP_S))
+            _send(generator, *command)
+        return self._results(timeout_s)
 
     def _results(self, timeout_s: float) -> list[int]:
         deadline, results = time.monotonic() + timeout_s, []

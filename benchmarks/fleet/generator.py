@@ -8,7 +8,8 @@ import json
 import logging
 import ssl
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -87,33 +88,31 @@ class Generator:
         await nursery.start(self._joining.run)
         await self._gossip.join(self._config.retry_join)
         shared = SharedGossip(self._gossip, (self._gossip.local_member(),) * self._workload.agents)
-        waiting = iter(numbers)
 
-        async def start_next() -> None:
-            for number in waiting:
-                agent = SimulatedAgent(number, await self._identity(number), self._workload, self._config, shared)
-                self.agents.append(agent)
-                for member in self._servers():
-                    agent.receive_gossip(MemberJoined(member))
-                await nursery.start(agent.run)
+        async def start(number: int) -> None:
+            agent = SimulatedAgent(number, await self._identity(number), self._workload, self._config, shared)
+            self.agents.append(agent)
+            for member in self._servers():
+                agent.receive_gossip(MemberJoined(member))
+            await nursery.start(agent.run)
 
-        async with trio.open_nursery() as starting:
-            for _ in range(STARTING_MAX):
-                starting.start_soon(start_next)
+        await _for_each(numbers, start)
 
     async def start_sidecars(self) -> None:
         """Start all sidecars, and wait until each has its certificate and its upstreams."""
-        waiting = iter(self.agents)
 
-        async def start_next() -> None:
-            for agent in waiting:
-                agent.start_sidecar()
-                while not agent.is_current("passing"):
-                    await trio.sleep(POLL_S)
+        async def start(agent: SimulatedAgent) -> None:
+            agent.start_sidecar()
+            while not agent.is_current("passing"):
+                await trio.sleep(POLL_S)
 
-        async with trio.open_nursery() as starting:
-            for _ in range(STARTING_MAX):
-                starting.start_soon(start_next)
+        await _for_each(self.agents, start)
+
+    async def wait_root(self, root_id: str) -> None:
+        """Wait until all sidecars have a certificate of this root."""
+        for agent in self.agents:
+            while not agent.has_root(root_id):
+                await trio.sleep(POLL_S)
 
     async def wait_current(self, status: str, timeout_s: float) -> int:
         """Wait until all agents see the flipped instance with this status. Return how many do not by the deadline."""
@@ -123,6 +122,18 @@ class Generator:
                     await trio.sleep(POLL_S)
             return 0
         return sum(not agent.is_current(status) for agent in self.agents)
+
+
+async def _for_each(items: Iterable, action: Callable[..., Awaitable[None]]) -> None:
+    waiting = iter(items)
+
+    async def work() -> None:
+        for item in waiting:
+            await action(item)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(STARTING_MAX):
+            nursery.start_soon(work)
 
 
 def _share_results() -> None:
@@ -159,6 +170,10 @@ async def _serve() -> None:
                     await generator.register(nursery, numbers)
                 case ["start_sidecars"]:
                     await generator.start_sidecars()
+                case ["run_jobs", count]:
+                    await _for_each(generator.agents, partial(SimulatedAgent.run_jobs, count=count))
+                case ["wait_root", root_id]:
+                    await generator.wait_root(root_id)
                 case ["wait_current", status, timeout_s]:
                     result = await generator.wait_current(status, timeout_s)
             print(json.dumps(result), flush=True)

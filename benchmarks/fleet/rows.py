@@ -14,6 +14,8 @@ SPREAD_S = 0.5  # time for a write to reach the followers and their subscribers
 CURRENT_S = 120.0  # longest wait for agents to catch up
 HEARTBEAT_BYTES = 64  # heartbeats come in bursts, so a short measurement may include one
 AFTERMATH_S = 15.0  # for further elections and late reconnects to show
+DEPARTED = 20  # services that have left each agent
+SETTLE_S = 30.0
 SNAPSHOTS_SENT = 'mesh_subscriptions_sent{kind="snapshots"}'
 
 UPDATES_SENT = 'mesh_subscriptions_sent{kind="updates"}'
@@ -109,6 +111,21 @@ def unrelated(fleet: Fleet, idle: Cost) -> bool:
             met=max(cost.cpu_s) <= 0.05 and not updates and received < HEARTBEAT_BYTES,
         )
     return met
+
+
+def departed(fleet: Fleet, idle: Cost) -> bool:
+    """Measure at rest again, after services have left each agent and the root has been rotated."""
+    fleet.run_jobs(DEPARTED)
+    fleet.rotate_root()
+    time.sleep(SETTLE_S)
+    cost = measure(fleet, lambda: time.sleep(idle.seconds))
+    cpu, sent = sum(cost.cpu_s) / sum(idle.cpu_s), cost.sent / idle.sent
+    return report(
+        f"At rest, after {DEPARTED} services have left each agent and the root was rotated",
+        f"the servers use {cpu:.2f} times the CPU time, and agents send {sent:.2f} times the bytes",
+        "as before, within 25 %",
+        met=max(cpu, sent) <= 1.25,
+    )
 
 
 def leader(fleet: Fleet, _: Cost) -> bool:

@@ -102,6 +102,7 @@ class SimulatedAgent:
         services = tuple(RawDefinition(source=_ORIGIN, body=one) for one in workload.services(number, address))
         config = replace(shared, node_name=node_name(number), advertise_address=address, services=services)
         self._service_ids = [service.body["name"] for service in services]
+        self._config = config
         self.cluster = cluster = _Cluster(config, runtime, gossip, identity)
         self._node = own_node(config, cluster.node_id)
         self.host = _Host(
@@ -152,6 +153,20 @@ class SimulatedAgent:
     def start_sidecar(self) -> None:
         """Request the sidecar's leaf certificate, and follow what the sidecar needs."""
         self.host.sidecars_wanted.set()
+
+    async def run_jobs(self, count: int) -> None:
+        """Register `count` services with sidecars, wait for their certificates, and deregister them."""
+        bodies = ({"name": f"job-{n}", "port": 7000 + n, "connect": {"sidecar_service": {}}} for n in range(count))
+        jobs = tuple(RawDefinition(source=_ORIGIN, body=body) for body in bodies)
+        await self.host.reload(replace(self._config, services=self._config.services + jobs))
+        while len(self.host.leaves.ends()) <= count:
+            await trio.sleep(0.05)
+        await self.host.reload(self._config)
+        await self.host.written()
+
+    def has_root(self, root_id: str) -> bool:
+        """Return True if this root has signed all certificates that are in use."""
+        return all(leaf.root_id == root_id for _, leaf in self.host.leaves.held())
 
     def is_current(self, status: str) -> bool:
         """Return True if the sidecar has all that it needs, and sees the flipped instance with this health status."""
