@@ -2,12 +2,86 @@
 
 Protocol violations by a peer have their own classes, separate from those for mistakes by the user or by Mesh itself.
 I/O code that catches an OS, ssl or Trio error raises one of these classes instead.
+
+A message is for people. Code that reacts to an error uses its class, its `code`, its `position` or its `path`.
 """
 
 from collections.abc import Sequence
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+CODE_HEADER: Final = "X-Mesh-Error-Code"
+POSITION_HEADER: Final = "X-Mesh-Error-Position"
 
 
-class MeshError(Exception):
+class Code(StrEnum):
+    """The cause of an error. RPC failures and HTTP responses carry these names in lower case, so never rename one."""
+
+    OTHER = auto()
+    ACL_BOOTSTRAPPED = auto()
+    ACL_DISABLED = auto()
+    ACL_LINK_NOT_FOUND = auto()
+    ACL_MODE_UNKNOWN = auto()
+    ACL_NOT_BOOTSTRAPPED = auto()
+    ACL_OBJECT_NOT_FOUND = auto()
+    ALREADY_EXISTS = auto()
+    AUTH_METHOD_NOT_FOUND = auto()
+    CONNECT_DISABLED = auto()
+    ENTERPRISE_ONLY = auto()
+    ENTRY_NOT_FOUND = auto()
+    GOSSIP_NOT_ENCRYPTED = auto()
+    INTENTION_NOT_FOUND = auto()
+    INVALID_SESSION = auto()
+    JOIN_FAILED = auto()
+    JOIN_REJECTED = auto()
+    NODE_NOT_FOUND = auto()
+    NO_LEADER = auto()
+    NO_OTHER_VOTER = auto()
+    NO_SERVERS = auto()
+    OUTCOME_UNKNOWN = auto()
+    PERMISSION_DENIED = auto()
+    QUERY_NOT_FOUND = auto()
+    RAFT_PEER_NOT_FOUND = auto()
+    RESOURCE_NOT_FOUND = auto()
+    SERVER_TOO_OLD = auto()
+    SERVICE_NOT_FOUND = auto()
+    TOO_MANY_CONNECTIONS = auto()
+    UNKNOWN_ENDPOINT = auto()
+    UNKNOWN_FIELD = auto()
+    UNKNOWN_KIND = auto()
+    UNKNOWN_TOKEN = auto()
+    UNREACHABLE = auto()
+
+
+# The request failed because of the servers' state, whatever it asked for.
+OUTAGES: Final = (Code.NO_LEADER, Code.NO_SERVERS, Code.ACL_MODE_UNKNOWN, Code.OUTCOME_UNKNOWN, Code.UNREACHABLE)
+
+
+class Position(NamedTuple):
+    """A place in a source text, counted from 1."""
+
+    line: int
+    column: int = 1
+
+    def __str__(self) -> str:
+        return f"line {self.line} column {self.column}"
+
+
+class CodedError(Exception):
+    """An error with a code, and with the position of its cause if that is in a source text."""
+
+    code: str = Code.OTHER
+    position: Position | None = None
+
+    def __init__(self, *args: object, code: str = "", position: Position | None = None) -> None:
+        super().__init__(*args)
+        if code:
+            self.code = code
+        if position:
+            self.position = position
+
+
+class MeshError(CodedError):
     """The base class of Mesh's errors. The message states what failed, on which object, and what to do next."""
 
 
@@ -37,19 +111,21 @@ class PermissionDenied(MeshError):
     The message names the missing permission and never contains a secret.
     """
 
+    code: str = Code.PERMISSION_DENIED
+
 
 class UnknownToken(MeshError):
     """An ACL token that does not exist or has expired (HTTP 403). Consul's clients match on the default message."""
 
-    def __init__(self, text: str = "ACL not found") -> None:
-        super().__init__(text)
+    def __init__(self, text: str = "ACL not found", *, code: str = Code.UNKNOWN_TOKEN) -> None:
+        super().__init__(text, code=code)
 
 
 class AclDisabled(MeshError):
     """An ACL request to a cluster that has ACLs disabled (HTTP 401)."""
 
     def __init__(self, text: str = "ACL support disabled") -> None:
-        super().__init__(text)
+        super().__init__(text, code=Code.ACL_DISABLED)
 
 
 class LimitExceeded(MeshError):
@@ -110,6 +186,8 @@ def listed(problems: Sequence[str]) -> str:
 class Unreachable(MeshError):
     """A failure to connect to a peer, or a connection that broke before the peer responded."""
 
+    code: str = Code.UNREACHABLE
+
 
 class UnknownDatacenter(MeshError):
     """A request for a datacenter in which no server has ever been discovered."""
@@ -122,18 +200,23 @@ class DatacenterAway(MeshError):
 class NoLeader(MeshError):
     """A request that needs a leader while none is known. Retry after the election."""
 
+    code: str = Code.NO_LEADER
+
 
 class NotLeader(MeshError):
     """A request to a server that is not the leader. `leader_id` is the likely leader, or None during an election."""
 
     def __init__(self, leader_id: str | None = None) -> None:
-        super().__init__("not the leader" if leader_id is None else f"not the leader; {leader_id} is")
+        super().__init__(
+            "not the leader" if leader_id is None else f"not the leader; {leader_id} is", code=Code.NO_LEADER
+        )
         self.leader_id = leader_id
 
 
 class OutcomeUnknown(MeshError):
     """A submitted write that may or may not commit, because leadership was lost or the connection broke."""
 
+    code: str = Code.OUTCOME_UNKNOWN
     is_relayed = False
     """True if the called server responded with this error, and so is itself reachable."""
 

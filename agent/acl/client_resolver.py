@@ -13,7 +13,7 @@ from agent.rpc.calls import ResolvedToken, ResolveTokenCall
 from agent.system.backoff import backoff_s
 from agent.system.subscribers import Subscribers
 from mesh.acl.rights import ALL_RIGHTS, Rights
-from mesh.errors import MeshError, NoLeader, OutcomeUnknown, UnknownToken, Unreachable
+from mesh.errors import Code, MeshError, NoLeader, OutcomeUnknown, UnknownToken, Unreachable
 from mesh.model.acl import ANONYMOUS_SECRET, AclMode, Default, Mode
 from mesh.model.query import Answer, GetAclMode, ReadOptions, StandingRead
 
@@ -92,7 +92,9 @@ class ClientResolver:
         with trio.move_on_after(FIRST_WORD_S):
             await self._is_told.wait()
         if not self._is_told.is_set():
-            raise Unreachable("no server has said yet which ACL mode the cluster uses; try again")
+            raise Unreachable(
+                "no server has said yet which ACL mode the cluster uses; try again", code=Code.ACL_MODE_UNKNOWN
+            )
         secret = secret or ANONYMOUS_SECRET
         while (found := self.known(secret)) is None and (asking := self._asking.get(secret)) is not None:
             await asking.wait()

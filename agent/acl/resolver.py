@@ -11,7 +11,7 @@ from mesh.acl.builtin import ANONYMOUS
 from mesh.acl.gateway_tokens import limited_rules
 from mesh.acl.granted import rules_of
 from mesh.acl.rights import ALL_RIGHTS, Rights
-from mesh.errors import NoLeader, UnknownToken
+from mesh.errors import Code, NoLeader, UnknownToken
 from mesh.model.acl import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, AclMode, AclToken, Default, Mode
 from mesh.state.store import Store
 
@@ -174,7 +174,11 @@ class ServerResolver:
         if token is None and self._find is not None:
             token = await self._find(call.secret)
         if token is None:
-            raise UnknownToken if self._store.acl.bootstrapped_at else UnknownToken(_NO_TOKENS_YET)
+            raise (
+                UnknownToken
+                if self._store.acl.bootstrapped_at
+                else UnknownToken(_NO_TOKENS_YET, code=Code.ACL_NOT_BOOTSTRAPPED)
+            )
         return self._resolved(token)
 
     def _resolved(self, token: AclToken) -> ResolvedToken:

@@ -15,7 +15,7 @@ from mesh.acl.names import (
     require_policy_name,
     require_service_identity,
 )
-from mesh.errors import Refused
+from mesh.errors import Code, Refused
 from mesh.model.acl import AclPolicy, AclRole, Grants, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from mesh.names import fold
 
@@ -108,5 +108,5 @@ def linked(items: Sequence[object], rows: Sequence[_Named], what: str, where: st
                 break
         else:
             by, which = ("ID", wanted_id) if wanted_id else ("name", wanted)
-            raise Refused(f'No such ACL {what} with {by} "{which}"')
+            raise Refused(f'No such ACL {what} with {by} "{which}"', code=Code.ACL_LINK_NOT_FOUND)
     return tuple(dict.fromkeys(found))

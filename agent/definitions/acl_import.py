@@ -9,7 +9,7 @@ from agent.definitions.acl_token import RESERVED_ID, TOKEN_FIELDS, UUID, Links, 
 from agent.parsing.strict_json import Fields
 from mesh.acl.logins import check_rule
 from mesh.acl.secrets import HIDDEN
-from mesh.errors import ConfigError, Refused
+from mesh.errors import Code, ConfigError, Refused
 from mesh.model.acl import (
     ANONYMOUS_ACCESSOR,
     ANONYMOUS_SECRET,
@@ -62,7 +62,10 @@ def read_imported(kind: AclKind, body: object, known: Known) -> AclRow:
         case "auth-method":
             fields = Fields(body, METHOD_FIELDS)
             if HIDDEN in fields.mapping("Config").values():
-                raise Refused(f"Config contains {HIDDEN}; read the auth method with a token that has acl:write")
+                raise Refused(
+                    f"Config contains {HIDDEN}; read the auth method with a token that has acl:write",
+                    code=Code.AUTH_METHOD_NOT_FOUND,
+                )
             return read_method(fields, fields.text("Name"))
         case "binding-rule":
             return _binding_rule(Fields(body, RULE_FIELDS), known)
@@ -98,7 +101,7 @@ def _linked(
 def _method(name: str, known: Known) -> AclAuthMethod | None:
     method = known.methods.get(fold(name))
     if name and method is None and not known.assumes_links:
-        raise Refused(f'cannot find auth method with name "{name}"')
+        raise Refused(f'cannot find auth method with name "{name}"', code=Code.AUTH_METHOD_NOT_FOUND)
     return method
 
 

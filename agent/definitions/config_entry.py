@@ -12,7 +12,7 @@ from agent.definitions.entry_normal import normalize
 from agent.definitions.entry_shapes import KIND_FIELDS, PERMISSION, Always, Kept, Named, Object, Shape
 from agent.parsing.notices import collected, is_lenient, notice, refuse
 from agent.parsing.strict_json import MalformedJson
-from mesh.errors import ConfigError, InvalidRequest, Refused
+from mesh.errors import Code, ConfigError, InvalidRequest, Refused
 from mesh.gateways.consul.validation import gateway_entry_problems
 from mesh.jwt.keys import read_keys
 from mesh.model.config_entry import ConfigEntry
@@ -65,7 +65,7 @@ def config_entry(body: object) -> ConfigEntry:
     if kind == "sameness-group":
         raise Refused("sameness-groups are an enterprise-only feature")
     if kind not in KIND_FIELDS:
-        raise MalformedJson(f"invalid config entry kind: {kind}")
+        raise MalformedJson(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
     given = {name: value for name, value in body.items() if name not in _STORE_FIELDS}
     fields = EntryDecoder().decode({**_COMMON, **KIND_FIELDS[kind]}, given)
     name, meta = fields.pop("Name", ""), fields.pop("Meta", {})

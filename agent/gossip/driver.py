@@ -16,6 +16,7 @@ from agent.gossip.streams import BrokenOff, GossipStreams
 from agent.logs.repeats import RepeatedLog
 from agent.net.addresses import join_address
 from agent.net.endpoints import bind_sockets, resolve
+from agent.parsing.error_texts import code_of_text
 from agent.system.gate import Gate
 from mesh.coordinate import Coordinate
 from mesh.errors import ConfigError, ProtocolError, Unreachable
@@ -204,7 +205,8 @@ class GossipDriver:
         if not reached:
             if found_itself and not failures:
                 return 0
-            raise Unreachable(f"no gossip member could be joined: {reasons or 'no address was given'}")
+            text = f"no gossip member could be joined: {reasons or 'no address was given'}"
+            raise Unreachable(text, code=code_of_text(text))  # memberlist reports a rejection only as text
         self._node.announce_join(trio.current_time())
         self._flush()
         return reached

@@ -3,9 +3,12 @@
 Consul returns 500 with the bare message for most errors from servers, and its clients match on these messages.
 """
 
+from agent.http.messages import TextHeaders
 from agent.http.request import ApiResponse, text_response
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import (
+    CODE_HEADER,
+    POSITION_HEADER,
     AclDisabled,
     InvalidRequest,
     LimitExceeded,
@@ -20,27 +23,26 @@ from mesh.errors import (
 )
 
 NO_LEADER_TEXT = "No cluster leader"
+_STATUSES = (
+    (MalformedJson | InvalidRequest, 400),
+    (AclDisabled, 401),
+    (PermissionDenied | UnknownToken, 403),
+    (NotFound, 404),
+    (LimitExceeded, 429),
+    (Overloaded, 503),
+)
 
 
 def error_response(error: MeshError | MalformedJson) -> ApiResponse:
     """Return the plain-text response for an error. Errors without a specific status become 500."""
-    match error:
-        case MalformedJson():
-            return text_response(f"Request decode failed: {error}", status=400)
-        case InvalidRequest():
-            return text_response(str(error), status=400)
-        case AclDisabled():
-            return text_response(str(error), status=401)
-        case PermissionDenied() | UnknownToken():
-            return text_response(str(error), status=403)
-        case NotFound():
-            return text_response(str(error), status=404)
-        case OverBudget():
-            return text_response(str(error), status=429, headers=(("Retry-After", str(error.retry_after_s)),))
-        case LimitExceeded():
-            return text_response(str(error), status=429)
-        case Overloaded():
-            return text_response(str(error), status=503)
-        case NoLeader() | NotLeader():
-            return text_response(NO_LEADER_TEXT, status=500)
-    return text_response(str(error), status=500)
+    text, status = str(error), next((status for kind, status in _STATUSES if isinstance(error, kind)), 500)
+    headers: TextHeaders = ((CODE_HEADER, error.code),)
+    if isinstance(error, MalformedJson):
+        text = f"Request decode failed: {error}"
+    elif isinstance(error, NoLeader | NotLeader):
+        text = NO_LEADER_TEXT
+    elif isinstance(error, OverBudget):
+        headers += (("Retry-After", str(error.retry_after_s)),)
+    if error.position:
+        headers += ((POSITION_HEADER, f"{error.position.line}:{error.position.column}"),)
+    return text_response(text, status=status, headers=headers)

@@ -13,6 +13,7 @@ import msgspec
 from agent.http.body_types import check_body
 from agent.http.large_body import LargeBody
 from agent.http.params import Params
+from agent.parsing.error_texts import code_of_text
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, decode
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.errors import InvalidRequest, Refused, UnknownDatacenter
@@ -208,5 +209,5 @@ def require_applied(result: CommandResult, *, prefix: str = "") -> bool:
     If the state machine rejected the write, raise Refused. The message is `prefix` followed by the reason.
     """
     if isinstance(result, Rejected):
-        raise Refused(prefix + result.reason)
+        raise Refused(prefix + result.reason, code=code_of_text(result.reason))
     return result.ok

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import msgspec
 
 from agent.http.request import JSON_TYPE, ApiResponse, text_response
+from mesh.errors import CODE_HEADER, Code
 from mesh.http.fields import http_date, tokens
 from mesh.http.head import Headers, RequestHead
 
@@ -82,7 +83,8 @@ def not_found(path: str) -> ApiResponse:
     if path == "/":
         return text_response("Mesh agent: the API is under /v1/")
     if "/v1/" in path:
-        return text_response("Invalid URL path: not a recognized HTTP API endpoint\n", status=404)
+        text = "Invalid URL path: not a recognized HTTP API endpoint\n"
+        return text_response(text, status=404, headers=((CODE_HEADER, Code.UNKNOWN_ENDPOINT),))
     hint = "if attempting to use the HTTP API, ensure the path starts with '/v1/'"
     return text_response(f"Invalid URL path: {hint}\n", status=404)
 

@@ -52,7 +52,8 @@ EMERGENCY_S = 30.0
 DESCRIPTORS_KEPT = 4096  # reserved for uses other than API clients
 REFUSAL_S = 1.0  # time for a client over its connection limit to read the 429
 _TOO_MANY = (
-    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n\r\n"
+    b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n"
+    b"X-Mesh-Error-Code: too_many_connections\r\n\r\n"
     b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
 )
 

@@ -23,7 +23,7 @@ from mesh.acl.logins import (
     service_account,
 )
 from mesh.acl.method_config import kubernetes_url, method_config
-from mesh.errors import AclDisabled, ConfigError, PermissionDenied, Refused, UnknownToken, Unreachable
+from mesh.errors import AclDisabled, Code, ConfigError, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.jwt.keys import Key, key_of_pem, read_keys
 from mesh.jwt.rules import KeySource
 from mesh.jwt.tokens import NO_KEY, TokenRefused, verify
@@ -71,7 +71,7 @@ class Logins:
             raise AclDisabled
         method = next((one for _, one in table.of_kind("auth-method") if _is(one, call.method)), None)
         if not isinstance(method, AclAuthMethod):
-            raise UnknownToken(f'ACL not found: auth method "{call.method}" not found')
+            raise UnknownToken(f'ACL not found: auth method "{call.method}" not found', code=Code.AUTH_METHOD_NOT_FOUND)
         if method.token_locality == "global" and self._primary:
             raise Refused(
                 "creating global tokens via auth methods is only permitted in the primary datacenter: create "

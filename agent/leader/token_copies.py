@@ -21,7 +21,7 @@ from agent.state.watches import Watches
 from agent.system.backoff import backoff_s
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.acl.rights import only_in
-from mesh.errors import DatacenterAway, MeshError, NotFound, Refused, UnknownToken
+from mesh.errors import Code, DatacenterAway, MeshError, NotFound, Refused, UnknownToken
 from mesh.model.acl import AclAuthMethod, AclKind, AclNews, AclRole, AclRow, AclSource, AclToken
 from mesh.model.command import AclCopy, AclSet, Applied, Command, CommandResult
 from mesh.model.formats import knows
@@ -257,7 +257,7 @@ class TokenCopies:
         await self._require_contact()
         found = (await self._primary().read(ListAcl("auth-method", call.method), ReadOptions())).value
         if not any(isinstance(one, AclAuthMethod) and one.token_locality == "global" for one in found):
-            raise UnknownToken(f'ACL not found: auth method "{call.method}" not found')
+            raise UnknownToken(f'ACL not found: auth method "{call.method}" not found', code=Code.AUTH_METHOD_NOT_FOUND)
         token = await self._primary().ask(call)
         await self._arrived(token.modify_index)
         return token

@@ -11,7 +11,7 @@ from agent.config.acl import Acl
 from agent.state.watches import Watches
 from mesh.acl.builtin import ANONYMOUS, BUILTIN_POLICIES
 from mesh.acl.gateway_tokens import following_parents
-from mesh.errors import AclDisabled, MeshError, NoLeader, PermissionDenied, Refused
+from mesh.errors import AclDisabled, Code, MeshError, NoLeader, PermissionDenied, Refused
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclMode, AclRow, AclToken, Grants, key_of
 from mesh.model.command import AclBootstrap, AclDelete, AclModeSet, AclSet, Change, Command, CommandResult, Rejected
 from mesh.state.store import Store
@@ -164,7 +164,7 @@ class TokenKeeper:
         if isinstance(result, Rejected):
             raise Refused(result.reason)
         if not result.ok:
-            raise PermissionDenied(_NO_LONGER.format(self._store.acl.bootstrapped_at))
+            raise PermissionDenied(_NO_LONGER.format(self._store.acl.bootstrapped_at), code=Code.ACL_BOOTSTRAPPED)
         return replace(token, create_index=result.index, modify_index=result.index)
 
     def _take_reset(self, since: int) -> None:
@@ -178,7 +178,7 @@ class TokenKeeper:
         except (OSError, ValueError) as error:
             raise Refused(f"{path} on the leader cannot be read: {error}") from None
         if not text:
-            raise PermissionDenied(_NO_LONGER.format(since))
+            raise PermissionDenied(_NO_LONGER.format(since), code=Code.ACL_BOOTSTRAPPED)
         if text != str(since):
             raise Refused(f"Invalid bootstrap reset index (specified {text[:32]!r}, reset index: {since})")
         _LOG.warning("ACL bootstrap was reset: %s contained the reset index %s", path, since)

@@ -21,7 +21,7 @@ from agent.rpc.calls import (
 from agent.state.backends.formats import ClusterFormats
 from agent.system.runtime import Runtime
 from mesh.autopilot import Autopilot, Health, ServerFacts, failure_tolerance, may_demote, may_lose_one, may_vote
-from mesh.errors import MeshError, NotLeader, OutcomeUnknown, Refused, Unreachable
+from mesh.errors import Code, MeshError, NotLeader, OutcomeUnknown, Refused, Unreachable
 from mesh.model.autopilot import AutopilotConfig
 from mesh.model.command import COMMAND_CODEC, FormatsBegin
 
@@ -380,4 +380,4 @@ class VoterReconciler:
             if (server.node_id == node_id) if node_id else (server.address == address):
                 return server.node_id
         named = f'id "{node_id}"' if node_id else f'address "{address}"'
-        raise Refused(f"{named} was not found in the Raft configuration")
+        raise Refused(f"{named} was not found in the Raft configuration", code=Code.RAFT_PEER_NOT_FOUND)

@@ -14,6 +14,7 @@ from typing import TypeGuard
 from agent.parsing.json_faults import json_fault
 from agent.parsing.notices import refuse
 from agent.parsing.saved_text import saved_text
+from mesh.errors import Code, CodedError
 from mesh.model import duration
 
 JSON_DEPTH_MAX = 64  # deeper input is an attack on the parser, not a configuration
@@ -75,7 +76,7 @@ def _object_in(value: object) -> object:
     return value[0] if isinstance(value, Items) and len(value) == 1 else value
 
 
-class MalformedJson(ValueError):
+class MalformedJson(CodedError, ValueError):
     """The input is not acceptable JSON or has the wrong shape. The message is suitable for an API caller."""
 
 
@@ -83,7 +84,7 @@ class UnknownField(MalformedJson):
     """An object has a field that is not in the list of known fields."""
 
     def __init__(self, given: str, known: Collection[str]) -> None:
-        super().__init__(f"json: unknown field {json.dumps(given, ensure_ascii=False)}")
+        super().__init__(f"json: unknown field {json.dumps(given, ensure_ascii=False)}", code=Code.UNKNOWN_FIELD)
         self.given = given
         self.known = known
 

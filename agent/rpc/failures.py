@@ -1,14 +1,10 @@
 """Conversion between exceptions and RPC Failure messages."""
 
-import re
-
+from agent.parsing.error_texts import code_of_text, retry_after_s
 from agent.rpc.frames import Failure
 from mesh import errors
-from mesh.errors import LimitExceeded, MeshError, NotLeader, OverBudget, ProtocolError
+from mesh.errors import Code, LimitExceeded, MeshError, NotLeader, OverBudget, ProtocolError
 
-# Do not reword: agents recognize this text in errors that servers forward (see `is_unknown_to_server`).
-_OLDER_SERVER = "runs an older version of mesh, which does not know this"
-_OVER_BUDGET = re.compile(rf"{re.escape(OverBudget.TEXT)}([0-9]{{1,4}}) s")
 _ERRORS: dict[str, type[MeshError]] = {
     kind.__name__: kind
     for kind in (
@@ -34,7 +30,7 @@ def error_to_failure(request_id: int, error: MeshError) -> Failure:
     """Return the RPC Failure message that reports `error` to the caller of the request `request_id`."""
     leader_id = error.leader_id if isinstance(error, NotLeader) else None
     kind = LimitExceeded if isinstance(error, OverBudget) else type(error)  # older agents then also respond with 429
-    return Failure(request_id, kind.__name__, str(error), leader_id)
+    return Failure(request_id, kind.__name__, str(error), leader_id, error.code)
 
 
 def failure_to_error(failure: Failure, server: str) -> MeshError:
@@ -46,9 +42,11 @@ def failure_to_error(failure: Failure, server: str) -> MeshError:
         return NotLeader(failure.leader_id)
     if failure.kind == ProtocolError.__name__:  # a server of this version can decode every request, so it must be older
         return unknown_to_server(f"the server at {server}", failure.text)
-    if failure.kind == LimitExceeded.__name__ and (match := _OVER_BUDGET.fullmatch(failure.text)):
-        return OverBudget(int(match[1]))
+    if failure.kind == LimitExceeded.__name__ and (delay_s := retry_after_s(failure.text)) is not None:
+        return OverBudget(delay_s)
     error = _ERRORS.get(failure.kind, MeshError)(failure.text)
+    if (code := failure.code or code_of_text(failure.text)) != Code.OTHER:
+        error.code = code
     if isinstance(error, errors.OutcomeUnknown):
         error.is_relayed = True
     return error
@@ -56,12 +54,11 @@ def failure_to_error(failure: Failure, server: str) -> MeshError:
 
 def unknown_to_server(server: str, detail: str) -> MeshError:
     """Return the error for a request that `server` is too old to serve."""
-    return MeshError(f"{server} {_OLDER_SERVER}: upgrade it, then try again ({detail})")
+    # Do not reword: agents before 0.4.0 recognize this text.
+    text = f"{server} runs an older version of mesh, which does not know this: upgrade it, then try again ({detail})"
+    return MeshError(text, code=Code.SERVER_TOO_OLD)
 
 
 def is_unknown_to_server(error: MeshError) -> bool:
-    """Return whether an RPC call failed because the server runs an older version that does not support the call.
-
-    The check uses the error's text, because the error's class is lost when another server forwards the call.
-    """
-    return type(error) is MeshError and _OLDER_SERVER in str(error)
+    """Return whether an RPC call failed because the server runs an older version that does not support the call."""
+    return error.code == Code.SERVER_TOO_OLD

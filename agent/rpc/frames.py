@@ -100,13 +100,14 @@ class Failure(msgspec.Struct, frozen=True, tag="failure", array_like=True):
     """The error response to an RPC call.
 
     `kind` is the name of an exception class in `mesh.errors`, and `text` is its message. `leader_id` is set only for
-    NotLeader.
+    NotLeader. `code` is empty if a server before 0.4.0 sent or forwarded the failure.
     """
 
     request_id: int
     kind: str
     text: str
     leader_id: str | None = None
+    code: str = ""
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", array_like=True):

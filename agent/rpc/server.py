@@ -27,7 +27,6 @@ from agent.rpc.frames import (
     RAFT_BYTES_MAX,
     Call,
     Cancel,
-    Failure,
     FrameStream,
     Ping,
     Pong,
@@ -471,7 +470,7 @@ class _ServerConnection:
                     self._counters["calls_crashed"] += 1
                     _LOG.exception("a call from %s failed", self._peer)
                     text = "internal error; the server's log has the details"
-                    answer = message_frame(Failure(call.request_id, MeshError.__name__, text))
+                    answer = message_frame(error_to_failure(call.request_id, MeshError(text)))
         finally:
             del self._open_calls[call.request_id]
         if scope.cancelled_caught and self.is_draining:

@@ -33,7 +33,7 @@ from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.tenants import UNLIMITED, Tenant, Tenants, separate_key
-from mesh.errors import InvalidRequest, LimitExceeded, NotFound, Refused
+from mesh.errors import Code, InvalidRequest, LimitExceeded, NotFound, Refused
 from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
 from mesh.model.acl import secret_digest
 from mesh.model.catalog import SIDECAR_KIND, Service
@@ -49,7 +49,10 @@ _LOG = logging.getLogger("mesh.local_state")
 
 def unknown_service(service_id: str) -> NotFound:
     """Return the error for a service ID that is not registered on this agent."""
-    return NotFound(f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the service name.')
+    return NotFound(
+        f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the service name.',
+        code=Code.SERVICE_NOT_FOUND,
+    )
 
 
 def unknown_check(check_id: str) -> NotFound:

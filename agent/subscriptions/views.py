@@ -18,7 +18,7 @@ import trio
 from agent.subscriptions.client import SubscriptionClient
 from agent.system.backoff import with_jitter
 from agent.telemetry import Metrics
-from mesh.errors import NoLeader, Unreachable
+from mesh.errors import Code, NoLeader, Unreachable
 from mesh.model.query import Answer, AnswerT, Asks, Query, ReadMeta, ReadOptions, StandingRead
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, Topic
 from mesh.subscriptions.subscriber import View
@@ -219,7 +219,11 @@ class Views:
             return self._answer(view, options)
         if view.rejection or not self._client.is_offered:
             return None
-        raise NoLeader("No cluster leader") if self._client.is_connected else Unreachable("No known Consul servers")
+        raise (
+            NoLeader("No cluster leader")
+            if self._client.is_connected
+            else Unreachable("No known Consul servers", code=Code.NO_SERVERS)
+        )
 
     async def _wait_changed(self, slot: _Slot, options: ReadOptions) -> bool:
         """Wait for a change, or for the end of an outage that began before this read. Return False for an outage."""

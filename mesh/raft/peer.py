@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable
 from random import Random
 
-from mesh.errors import LimitExceeded, NotLeader, ProtocolError, Refused
+from mesh.errors import Code, LimitExceeded, NotLeader, ProtocolError, Refused
 from mesh.raft.compaction import Compactor
 from mesh.raft.config import RaftConfig
 from mesh.raft.disk_watch import DiskWatch
@@ -196,7 +196,10 @@ class Peer:
         leader = self._proposing_leader()
         chosen = target if target is not None else leader.best_successor(now)
         if chosen is None or chosen == self.node_id or chosen not in self.log.configuration.voter_ids:
-            raise Refused(f"cannot transfer leadership: no other voter is eligible (requested: {target})")
+            raise Refused(
+                f"cannot transfer leadership: no other voter is eligible (requested: {target})",
+                code=Code.NO_OTHER_VOTER,
+            )
         leader.start_transfer(chosen, now)
         return chosen
 

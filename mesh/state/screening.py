@@ -10,7 +10,7 @@ They keep two kinds of writes out of the log:
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from mesh.errors import Refused
+from mesh.errors import Code, Refused
 from mesh.model.catalog import Service
 from mesh.model.check import Check
 from mesh.model.command import (
@@ -121,7 +121,7 @@ def _session_destroy(store: Store, command: SessionDestroy) -> Applied | None:
 def _query_set(store: Store, command: PreparedQuerySet) -> None:
     query = command.query
     if query.session and query.session not in store.sessions.rows:
-        raise Refused(f'invalid session "{query.session}"')
+        raise Refused(f'invalid session "{query.session}"', code=Code.INVALID_SESSION)
     store.prepared_queries.require_storable(query, must_exist=command.must_exist)
     if not command.must_exist and not is_query_id(query.query_id):  # an ID is resolved before any name
         raise Refused(f"prepared query ID {query.query_id[:64]!r} is not a UUID")

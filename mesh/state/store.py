@@ -4,7 +4,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from mesh.errors import Refused, StorageFailed
+from mesh.errors import Code, Refused, StorageFailed
 from mesh.model.agent_tls import AgentTls
 from mesh.model.autopilot import AutopilotConfig
 from mesh.model.ca import CaRoot
@@ -199,7 +199,7 @@ class Store:
                 changed.add(INTENTION_DEFAULT)
             case PreparedQuerySet(query, must_exist):
                 if query.session and query.session not in self.sessions.rows:
-                    raise Refused(f'invalid session "{query.session}"')
+                    raise Refused(f'invalid session "{query.session}"', code=Code.INVALID_SESSION)
                 self.prepared_queries.put(query, index, changed, must_exist=must_exist)
             case PreparedQueryDelete(query_id):
                 self.prepared_queries.delete(query_id, index, changed)

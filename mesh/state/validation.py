@@ -10,7 +10,7 @@ from typing import cast, get_args
 
 from msgspec.structs import replace
 
-from mesh.errors import Refused
+from mesh.errors import Code, Refused
 from mesh.model.catalog import SIDECAR_KIND, ProxyMode, Service
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, MODES, WILDCARD, Intention, IntentionAction, peer_source
@@ -131,7 +131,7 @@ def require_config_entry(entry: ConfigEntry, *, tokens: bool = True) -> None:
     If `tokens` is false, intentions with a JWT requirement are invalid.
     """
     if entry.kind not in CONFIG_KINDS:
-        raise Refused(f"invalid config entry kind: {entry.kind}")
+        raise Refused(f"invalid config entry kind: {entry.kind}", code=Code.UNKNOWN_KIND)
     if not entry.name:
         raise Refused("Name is required")
     singleton = SINGLETON_NAMES.get(entry.kind)

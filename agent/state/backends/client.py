@@ -21,7 +21,7 @@ from agent.subscriptions.views import Views
 from agent.system.backoff import backoff_s
 from agent.system.retry_queue import RetryQueue
 from agent.telemetry import Metrics
-from mesh.errors import LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
+from mesh.errors import Code, LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
 from mesh.model.command import AclModeSet, Command, CommandResult
 from mesh.model.formats import knows
 from mesh.model.query import Answer, AnswerT, Asks, ListScopedEntries, ReadOptions
@@ -156,7 +156,7 @@ class ClientBackend(RemoteBackend):
             error: MeshError
             try:
                 if server is None:
-                    raise Unreachable("No known Consul servers")
+                    raise Unreachable("No known Consul servers", code=Code.NO_SERVERS)
                 return await self._pool.call(server.address, body, timeout_s=timeout_s, is_blocking=is_blocking)
             except OutcomeUnknown as unknown:
                 if not unknown.is_relayed:  # otherwise all agents would change servers whenever the leader dies

@@ -9,9 +9,10 @@ import { token } from "./session.js";
 
 /** A failed API request. `status` is the HTTP status, or 0 if there was no response. The message is the agent's error text. */
 export class Failure extends Error {
-  /** @param {number} status @param {string} text */
-  constructor(status, text) {
+  /** @param {number} status @param {string} text @param {string | null} [code] the agent's error code */
+  constructor(status, text, code) {
     super(text);
+    this.code = code;
     this.status = status;
   }
 }
@@ -79,7 +80,7 @@ async function send(method, path, { query, body, signal, secret = token(), orNon
   }
   if (!response.ok && !(orNone && response.status === 404)) {
     const text = (await response.text().catch(() => "")).trim();
-    throw new Failure(response.status, text || `The agent returned HTTP ${response.status}`);
+    throw new Failure(response.status, text || `The agent returned HTTP ${response.status}`, response.headers.get("X-Mesh-Error-Code"));
   }
   return response;
 }

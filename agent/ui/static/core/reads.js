@@ -191,9 +191,9 @@ function noteFailure(error) {
     silentSince ??= new Date();
     const text = `The agent has been unreachable since ${clock(silentSince)}. The data below may be out of date. Retrying…`;
     say("agent", { tone: "failing", text });
-  } else if (error.status === 500 && /no cluster leader/i.test(error.message)) {
+  } else if (error.code === "no_leader") {
     say("agent", { tone: "warning", text: "The cluster has no leader: an election is in progress or quorum is lost. The data below may be out of date." });
-  } else if (error.status === 403 && /ACL not found|unknown token/i.test(error.message)) {
+  } else if (error.code === "unknown_token" || error.code === "acl_not_bootstrapped") {
     say("token", { tone: "warning", text: "Your token is invalid. It may have expired or been deleted.", action: { text: "Sign in with another token", href: signInAddress() } });
   } else if (error.status === 429) {
     say("agent", { tone: "warning", text: "The agent is rate limiting requests. Retrying in about 30 seconds." });

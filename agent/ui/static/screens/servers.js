@@ -27,11 +27,11 @@ export const screen = {
   view: (page) => [raft(page.answers.raft, page.readings.get("raft")?.failure), encryption(page.answers), authority(page.answers.roots), gossip(page.answers), ending(page)],
 };
 
-/** @param {any} found @param {Error | null | undefined} failure the error of the last read */
+/** @param {any} found @param {import("../core/api.js").Failure | null | undefined} failure the error of the last read */
 function raft({ Healthy, FailureTolerance, Leader, Servers }, failure) {
   // Only the leader reports server health. Without quorum the read fails, and the last result still shows healthy servers.
   if (failure || !Leader) {
-    const isLeaderless = !failure || /no cluster leader/i.test(failure.message);
+    const isLeaderless = !failure || failure.code === "no_leader";
     const text = isLeaderless ? "no leader: an election is in progress or quorum is lost" : `unknown: ${visible(failure.message)}`;
     return h("section", null, facts([["Raft", state("failing", text)]]));
   }
