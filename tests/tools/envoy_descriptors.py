@@ -1,7 +1,7 @@
 """Generate `agent/xds/envoy.descriptors.gz`, the protobuf types of Envoy's v3 API: `make descriptors`.
 
 The source is the gRPC authors' package `xds-protos` (Apache-2.0). It is unpacked into a temporary directory, because
-installing it overwrites files of the OTLP exporter's dependencies.
+installing it overwrites files of other packages.
 """
 
 import gzip

@@ -1,30 +1,27 @@
 """The h2ping and grpc checks (gRPC's health checking protocol, grpc.health.v1), both over HTTP/2."""
 
 import ssl
-from collections.abc import Iterable
 
-import h2.events
 import trio
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.exceptions import H2Error
 
 from agent.checks.types.connections import Connector
 from agent.checks.types.result import CheckResult, why
 from agent.checks.types.sockets import address_of
 from agent.net.addresses import join_address
 from mesh.errors import ProtocolError
+from mesh.http.head import RequestHead, ResponseHead
+from mesh.http2.frames import ACK, GOAWAY, PING, frame_head
+from mesh.http2.multiplexer import GRPC, ClientMultiplexer
+from mesh.http2.streams import NOT_RESET, Delivery
 from mesh.model.check import CheckDefinition
 
 READ_BYTES = 65536
 _PING = b"mesh\0\0\0\0"
-_STREAM = 1
 # HealthCheckResponse.ServingStatus. A response without the field means UNKNOWN.
 _SERVING_STATUSES = ("UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN")
 _MESSAGE_HEAD_BYTES = 5  # gRPC's compression flag and message length
 _FRAME_HEAD_BYTES = 9
-_GOAWAY = 7
-_ERRORS = (H2Error, ProtocolError, OSError, ssl.SSLError, trio.BrokenResourceError)
+_ERRORS = (ProtocolError, OSError, ssl.SSLError, trio.BrokenResourceError)
 
 
 async def run_h2ping(definition: CheckDefinition, connector: Connector) -> CheckResult:
@@ -36,9 +33,9 @@ async def run_h2ping(definition: CheckDefinition, connector: Connector) -> Check
         return CheckResult("critical", f"Failed to dial to {definition.h2ping}: {why(error)}")
     try:
         session = _Session(stream)
-        session.connection.ping(_PING)
-        while not any(isinstance(event, h2.events.PingAckReceived) for event in await session.next_events()):
-            pass
+        session.connection.send_control(frame_head(len(_PING), PING, 0, 0) + _PING)
+        while not session.is_ping_acknowledged:
+            await session.receive()
     except _ERRORS as error:
         return CheckResult("critical", f"HTTP2 ping failed: {why(error)}")
     finally:
@@ -68,56 +65,38 @@ class _Session:
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream
-        self.connection = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
-        self.connection.initiate_connection()
-        self._frames = _Frames()
+        self._rest = b""  # an incomplete frame
+        self.connection = ClientMultiplexer()
+        self.is_ping_acknowledged = False
 
-    async def next_events(self) -> Iterable[h2.events.Event]:
-        """Send any queued HTTP/2 frames, read once from the server, and return the resulting h2 events.
-
-        Raises ProtocolError if the server has closed the connection.
-        """
-        data = self.connection.data_to_send()
-        if data:
+    async def receive(self) -> list[Delivery]:
+        """Send any queued frames, and read once. Raise ProtocolError if the connection has closed or failed."""
+        if data := self.connection.take():
             await self._stream.send_all(data)
-        received = await self._stream.receive_some(READ_BYTES)
+        received = bytes(await self._stream.receive_some(READ_BYTES))
         if not received:
             raise ProtocolError("the connection was closed")
-        return self.connection.receive_data(self._frames.without_farewells(bytes(received)))
+        deliveries = self.connection.receive(received, trio.current_time())
+        if self.connection.broken:
+            raise ProtocolError(self.connection.broken)
+        self._read_control_frames(self._rest + received)
+        return deliveries
 
-
-class _Frames:
-    """A filter that removes graceful GOAWAY frames from received HTTP/2 data before the h2 library parses it.
-
-    A server that is shutting down sends GOAWAY without an error and still completes earlier requests (RFC 9113, section
-    6.8). The h2 library would reject every frame that follows the GOAWAY.
-    """
-
-    def __init__(self) -> None:
-        self._rest = b""
-
-    def without_farewells(self, data: bytes) -> bytes:
-        """Buffer the received bytes and return the HTTP/2 frames that are now complete, except graceful GOAWAY frames.
-
-        A frame larger than 64 KiB is returned immediately, even if it is incomplete.
-        """
-        data = self._rest + data
-        kept = bytearray()
+    def _read_control_frames(self, data: bytes) -> None:
+        """Find ping acknowledgements and GOAWAY's error code, which the multiplexer validates but does not report."""
         at = 0
-        while len(data) - at >= _FRAME_HEAD_BYTES:
-            end = at + _FRAME_HEAD_BYTES + int.from_bytes(data[at : at + 3], "big")
-            if end > len(data) and end - at <= READ_BYTES:
-                break
-            if not _is_farewell(data[at:end]):
-                kept += data[at:end]
+        while (end := at + _FRAME_HEAD_BYTES + int.from_bytes(data[at : at + 3], "big")) <= len(data):
+            kind, flags, payload = data[at + 3], data[at + 4], data[at + _FRAME_HEAD_BYTES : end]
+            self.is_ping_acknowledged |= kind == PING and bool(flags & ACK)
+            # After a GOAWAY without an error, a server still completes earlier requests (RFC 9113, section 6.8).
+            if kind == GOAWAY and (code := int.from_bytes(payload[4:8], "big")):
+                raise _aborted(code)
             at = end
         self._rest = data[at:]
-        return bytes(kept)
 
 
-def _is_farewell(frame: bytes) -> bool:
-    last_stream, error = frame[9:13], frame[13:17]
-    return frame[3] == _GOAWAY and int.from_bytes(last_stream, "big") >= _STREAM and error == bytes(4)
+def _aborted(code: int) -> ProtocolError:
+    return ProtocolError(f"the server aborted the health check with HTTP/2 error code {code}")
 
 
 async def _ask(stream: trio.abc.Stream, service: str, *, authority: str, encrypted: bool) -> str:
@@ -126,33 +105,26 @@ async def _ask(stream: trio.abc.Stream, service: str, *, authority: str, encrypt
     name = service.encode()
     # HealthCheckRequest: field 1 is the service name. Validation limits it to 127 bytes, so its length is one byte.
     message = b"\x0a" + bytes((len(name),)) + name if name else b""
-    headers = (
-        (":method", "POST"),
-        (":scheme", "https" if encrypted else "http"),
-        (":path", "/grpc.health.v1.Health/Check"),
-        (":authority", authority),
-        ("content-type", "application/grpc"),
-        ("te", "trailers"),
-        ("user-agent", "Consul Health Check"),
+    headers = ((b"content-type", GRPC), (b"user-agent", b"Consul Health Check"))
+    path = b"/grpc.health.v1.Health/Check"
+    session.connection.is_https = encrypted
+    call = session.connection.begin(
+        RequestHead(b"POST", path, None, authority.encode(), headers, chunked=True, te_trailers=True)
     )
-    session.connection.send_headers(_STREAM, headers)
-    session.connection.send_data(_STREAM, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
+    session.connection.send_body(call, b"\0" + len(message).to_bytes(4, "big") + message)
+    session.connection.end(call)
     answer = b""
-    fields: dict[str, str] = {}
+    fields: dict[bytes, bytes] = {}
     while True:
-        # The flow-control window is never replenished, which limits the response to 64 KiB.
-        for event in await session.next_events():
-            match event:
-                case h2.events.ResponseReceived() | h2.events.TrailersReceived():
-                    fields |= {str(key): str(value) for key, value in event.headers or ()}
-                case h2.events.DataReceived():
-                    answer += event.data or b""
-                case h2.events.StreamReset() | h2.events.ConnectionTerminated():
-                    raise ProtocolError(
-                        f"the gRPC server aborted the health check with HTTP/2 error code {event.error_code}"
-                    )
-                case h2.events.StreamEnded():
-                    return _status(fields, answer)
+        for delivery in await session.receive():
+            if isinstance(delivery.head, ResponseHead):
+                fields = {b":status": b"%d" % delivery.head.status, **dict(delivery.head.headers)}
+            fields.update(delivery.trailers)
+            answer = (answer + delivery.body)[:READ_BYTES]
+            if delivery.ended:
+                return _status({name.decode(): text.decode(errors="replace") for name, text in fields.items()}, answer)
+            if delivery.reset != NOT_RESET or delivery.fault:
+                raise ProtocolError(delivery.fault) if delivery.fault else _aborted(delivery.reset)
 
 
 def _status(fields: dict[str, str], answer: bytes) -> str:

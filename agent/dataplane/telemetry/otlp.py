@@ -180,12 +180,12 @@ def _connection_hint(url: str) -> str:
 def _explanation(response: "httpx.Response") -> str:
     """Return the reason in an error response. Collectors send a protobuf Status, and proxies in front of them text."""
     from google.protobuf.message import DecodeError
-    from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]
+    from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTracePartialSuccess
 
     text = response.text
     if response.headers.get("content-type", "").lower().startswith("application/x-protobuf"):
         with contextlib.suppress(DecodeError):
-            text = Status.FromString(response.content).message
+            text = ExportTracePartialSuccess.FromString(response.content).error_message  # the layout of a Status
     text = " ".join(text.split())[:200]
     return f": {text}" if text.isprintable() and text else ""
 

@@ -10,7 +10,6 @@ import time
 
 import pytest
 from cryptography.x509 import IPAddress
-from google.rpc.status_pb2 import Status
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest, ExportLogsServiceResponse
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
@@ -139,7 +138,7 @@ def export(server, line, scheme="http"):
 
 def test_the_reason_in_a_protobuf_status_is_reported(collector):
     server, answers, _ = collector
-    status = Status(code=3, message="no such\ntenant").SerializeToString()
+    status = b"\x08\x03\x12\x0eno such\ntenant\x1a\x00"  # google.rpc.Status: a code, a message and one detail
     answers.append((400, {"Content-Type": "application/x-protobuf"}, status))
     assert export(server, b"line").endswith("the collector returned 400: no such tenant")
 

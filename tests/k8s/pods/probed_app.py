@@ -8,9 +8,8 @@ import time
 import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import h2.events
-from h2.config import H2Configuration
-from h2.connection import H2Connection
+from mesh.http.head import ResponseHead
+from mesh.http2.multiplexer import GRPC, ServerMultiplexer
 
 SHUTDOWN_S = 2  # a sidecar that got SIGTERM at the same time would have closed its listeners
 
@@ -26,16 +25,16 @@ class Http(BaseHTTPRequestHandler):
 
 class Grpc(socketserver.BaseRequestHandler):
     def handle(self):
-        connection = H2Connection(H2Configuration(client_side=False))
-        connection.initiate_connection()
+        connection, request = ServerMultiplexer(), None  # the image has no other HTTP/2 library
         while data := self.request.recv(65536):
-            for event in connection.receive_data(data):
-                if isinstance(event, h2.events.StreamEnded):
+            for delivery in connection.receive(data):
+                request = delivery.head or request
+                if delivery.ended:
                     print("grpc", flush=True)
-                    connection.send_headers(event.stream_id, [(":status", "200"), ("content-type", "application/grpc")])
-                    connection.send_data(event.stream_id, b"\0\0\0\0\2\x08\1")  # SERVING
-                    connection.send_headers(event.stream_id, [("grpc-status", "0")], end_stream=True)
-            self.request.sendall(connection.data_to_send())
+                    connection.respond(delivery.stream, ResponseHead(200, headers=((b"content-type", GRPC),)), request)
+                    connection.send_body(delivery.stream, b"\0\0\0\0\2\x08\1")  # SERVING
+                    connection.end(delivery.stream, ((b"grpc-status", b"0"),))
+            self.request.sendall(connection.take())
 
 
 stopping = threading.Event()
