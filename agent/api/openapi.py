@@ -13,9 +13,10 @@ from typing import Any, Never, get_args, get_type_hints, is_typeddict
 
 import msgspec
 
-from agent.api.middleware.permissions import PERMISSIONS
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.query_descriptions import describe_parameter
 from agent.http.body_types import Schema, describe_body
+from agent.http.permission import ANYBODY
 from agent.http.request import (
     FILTERED_HEADER,
     JSON_TYPE,
@@ -65,17 +66,13 @@ _HEADERS: Mapping[str, tuple[Schema, str]] = {
 }
 
 
-class OpenApi:
+class OpenApi(Endpoints):
     """The endpoint that serves the OpenAPI document for the given routes and for itself."""
 
     def __init__(self, routes: Sequence[Route]) -> None:
         self._routes = (*routes, *self.routes())
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route("GET", "/v1/openapi.json", self._get, summary="Read this OpenAPI document", answer=dict[str, object]),
-        )
-
+    @route("GET /v1/openapi.json", "Read this OpenAPI document", ANYBODY, answer=dict[str, object])
     async def _get(self, request: ApiRequest) -> ApiResponse:
         del request
         return json_response(self.document)
@@ -83,14 +80,14 @@ class OpenApi:
     @cached_property
     def document(self) -> Schema:
         """The OpenAPI document."""
-        answers = {route: tuple(_answers(route)) for route in self._routes}
+        answers = {each: tuple(_answers(each)) for each in self._routes}
         shapes = tuple(dict.fromkeys(one.shape for found in answers.values() for one in found if one.shape is not None))
         schemas, components = _schemas(shapes)
         paths: dict[str, Schema] = {}
-        for route in sorted(self._routes, key=lambda one: (one.pattern, one.method)):
-            path = "/".join(f"{{{part[1:]}}}" if part.startswith(":") else part for part in route.pattern.split("/"))
-            responses = _responses(answers[route], _headers(route), schemas)
-            paths.setdefault(path, {})[route.method.lower()] = _operation(route) | {"responses": responses}
+        for each in sorted(self._routes, key=lambda one: (one.pattern, one.method)):
+            path = "/".join(f"{{{part[1:]}}}" if part.startswith(":") else part for part in each.pattern.split("/"))
+            responses = _responses(answers[each], _headers(each), schemas)
+            paths.setdefault(path, {})[each.method.lower()] = _operation(each) | {"responses": responses}
         return {
             "openapi": "3.1.0",
             "info": {"title": "Mesh", "version": CONSUL_API_VERSION, "description": _DESCRIPTION},
@@ -116,9 +113,8 @@ def _operation(route: Route) -> Schema:
         "tags": [route.pattern.split("/")[2].partition(".")[0]],
         "parameters": parameters,
     }
-    permission = PERMISSIONS.get((route.method, route.pattern))
-    if permission is not None and permission.needs:
-        operation["description"] = f"Required ACLs: {permission}"
+    if route.permission is not None and route.permission.needs:
+        operation["description"] = f"Required ACLs: {route.permission}"
     if route.body is not None:
         operation["requestBody"] = _body(route, path)
     return operation

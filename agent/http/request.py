@@ -24,6 +24,7 @@ from agent.http.messages import json_response as json_response
 from agent.http.messages import query_headers as query_headers
 from agent.http.messages import require_applied as require_applied
 from agent.http.messages import text_response as text_response
+from agent.http.permission import Permission, Precheck
 
 Method = Literal["GET", "PUT", "POST", "DELETE"]
 
@@ -83,3 +84,5 @@ class Route(msgspec.Struct, frozen=True):
     headers: tuple[str, ...] = ()  # response headers, besides those implied by `query`
     make_body_file: Callable[[], IO[bytes]] | None = None  # creates the file for a body too large for memory
     admit: Callable[[ApiRequest], None] | None = None  # may raise a MeshError before the body is read
+    permission: Permission | None = None  # every route of the HTTP API has one; probes and the web UI's files do not
+    precheck: Precheck | None = None  # for a route with a body whose permission the handler or the servers check

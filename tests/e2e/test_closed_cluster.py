@@ -14,7 +14,6 @@ import dns.rcode
 import pytest
 import trio
 
-from agent.api.middleware.permissions import PERMISSIONS
 from agent.ca.agent_certificate import load_identity
 from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, SignLeafCall
@@ -28,6 +27,7 @@ from mesh.model.query import GetKv, ReadOptions
 from mesh.names import SpiffeId
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
+from tests.support.state.declared_routes import PERMISSIONS
 
 GOSSIP_KEY = "Z29zc2lwLWtleS10aGF0LWlzLWVhc3ktdG8tZmluZCE="
 RECOVERY = "recovery-token-easy-to-find"

@@ -9,10 +9,10 @@ from urllib.parse import quote
 
 import pytest
 
-from agent.api.middleware.permissions import PERMISSIONS
 from tests.e2e.route_samples import ENDLESS, ROOT, SETTINGS, World, sample
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
+from tests.support.state.declared_routes import PERMISSIONS
 
 MARKER = "marker"
 HIDDEN_NODE, HIDDEN_SERVICE, PATH = "markernode", "markerservice", "/reset/markerpath"

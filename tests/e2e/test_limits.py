@@ -7,13 +7,13 @@ from urllib.parse import quote
 
 import pytest
 
-from agent.api.middleware.early_denial import GATES, NAMED_BODY_BYTES_MAX
-from agent.api.middleware.permissions import PERMISSIONS
+from agent.api.middleware.early_denial import NAMED_BODY_BYTES_MAX
 from agent.definitions.acl_rules import RULES_MAX
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX
 from mesh.model.prepared_query import VARIABLES_MAX
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history
+from tests.support.state.declared_routes import PERMISSIONS, ROUTES
 from tests.tools.record_release import checkout
 
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
@@ -68,7 +68,7 @@ def test_every_route_with_a_body_denies_a_caller_without_permissions_before_deco
                 denied.add((method, pattern))
             else:
                 assert (method, pattern) in NOT_GATED or status == 413, (method, pattern, status, text)
-    assert denied >= GATES.keys()
+    assert denied >= {key for key, route in ROUTES.items() if route.precheck}
 
 
 @pytest.mark.parametrize(

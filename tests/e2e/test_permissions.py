@@ -8,9 +8,9 @@ from contextlib import closing, suppress
 
 import pytest
 
-from agent.api.middleware.permissions import PERMISSIONS
 from tests.e2e.route_samples import ENDLESS, LAST, ROOT, SETTINGS, Client, World, is_denied, sample
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.state.declared_routes import PERMISSIONS
 
 STANDS_FOR = {"operator": ("mesh", "peering"), "instances": ("service", "node")}
 EITHER = {  # of rows, some take one right and some the other

@@ -10,10 +10,10 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from agent.api.middleware.permissions import PERMISSIONS
 from tests.e2e.route_samples import ROOT, SERVICE, SETTINGS, Client, World, sample
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
+from tests.support.state.declared_routes import PERMISSIONS
 
 END_S = 60.0  # for a loaded machine; the requests ask to wait for five minutes
 SETTLE_S = 0.5

@@ -1,6 +1,5 @@
 """The base class and helpers of the ACL endpoints."""
 
-from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -21,7 +20,7 @@ from agent.parsing.strict_json import Fields, MalformedJson
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
 from mesh.acl.builtin import BUILTIN_POLICIES
-from mesh.errors import AclDisabled, InvalidRequest, NotFound
+from mesh.errors import AclDisabled, Code, InvalidRequest, NotFound
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclKind, AclPolicy, AclRole, AclRow, AclToken, Mode
 from mesh.model.command import AclDelete, AclSet, Applied
 from mesh.model.query import GetAclMode, ListAcl, ReadOptions
@@ -56,11 +55,8 @@ class AclFamily(StateFamily):
                 handler=self._where_there_are_acls(route.handler),
                 headers=READ_HEADERS if "stale" in route.query else (),
             )
-            for route in self._routes()
+            for route in super().routes()
         )
-
-    @abstractmethod
-    def _routes(self) -> Sequence[Route]: ...
 
     def _where_there_are_acls(self, inner: Handler) -> Handler:
         def handler(request: ApiRequest) -> Reply:
@@ -122,7 +118,7 @@ class AclFamily(StateFamily):
         """
         is_gone = require_applied(await self._backend(request).apply(AclDelete(_KINDS[kind], (key,))))
         if not is_gone:
-            raise NotFound(f"Cannot find {what} to delete: ACL not found")
+            raise NotFound(f"Cannot find {what} to delete: ACL not found", code=Code.ACL_OBJECT_NOT_FOUND)
         return json_response(is_gone)
 
 
@@ -135,7 +131,7 @@ def body_fields(request: ApiRequest, names: tuple[str, ...], what: str) -> Field
     try:
         return Fields(request.json(), names)
     except MalformedJson as error:
-        raise InvalidRequest(f"Bad request: {what} decoding failed: {error}") from None
+        raise InvalidRequest(f"Bad request: {what} decoding failed: {error}", code=error.code) from None
 
 
 def only(rows: Sequence[RowT], what: str) -> RowT:
@@ -144,5 +140,5 @@ def only(rows: Sequence[RowT], what: str) -> RowT:
     `what` is the word for the object in the error message, such as "policy".
     """
     if not rows:
-        raise NotFound(f"Requested {what} does not exist: ACL not found")
+        raise NotFound(f"Requested {what} does not exist: ACL not found", code=Code.ACL_OBJECT_NOT_FOUND)
     return rows[0]

@@ -7,8 +7,10 @@ import trio
 from msgspec.structs import replace
 
 from agent.api.acl.family import AclFamily
+from agent.api.common.endpoints import route
 from agent.definitions.acl_import import BATCH_FIELDS, Known, read_imported
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_agent
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
@@ -60,20 +62,15 @@ class AclImportApi(AclFamily):
         super().__init__(backend, datacenter, runtime, mode=mode)
         self._unix_time_s = unix_time_s
 
-    def _routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/import/acl",
-                self._import,
-                body_bytes_max=_BODY_BYTES_MAX,
-                query=("dry-run", "overwrite"),
-                body=tuple(BATCH_FIELDS),
-                summary=f"Store up to {OBJECTS_MAX} ACL objects of one kind, with their IDs and secrets",
-                answer=list[ImportResult],
-            ),
-        )
-
+    @route(
+        "PUT /v1/import/acl",
+        f"Store up to {OBJECTS_MAX} ACL objects of one kind, with their IDs and secrets",
+        by_agent("acl", "write"),
+        body_bytes_max=_BODY_BYTES_MAX,
+        query=("dry-run", "overwrite"),
+        body=tuple(BATCH_FIELDS),
+        answer=list[ImportResult],
+    )
     async def _import(self, request: ApiRequest) -> ApiResponse:
         kind, bodies = _batch(request)
         known = await self._known(assumes_links=request.params.flag("dry-run"))

@@ -1,10 +1,12 @@
 """/v1/acl/login and /v1/acl/logout: exchange a bearer token for an ACL token, and delete that token."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
 from agent.api.acl.family import AclFamily, body_fields
 from agent.api.acl.shapes import Token, token_shape
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.api.common.endpoints import route
+from agent.http.permission import ANYBODY
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import LoginCall, LogoutCall
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
@@ -32,25 +34,13 @@ class LoginApi(AclFamily):
         self._login_there = login
         self._logout_there = logout
 
-    def _routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "POST",
-                "/v1/acl/login",
-                self._login,
-                body=_LOGIN_FIELDS,
-                summary="Log in with an auth method and receive an ACL token",
-                answer=Token,
-            ),
-            Route(
-                "POST",
-                "/v1/acl/logout",
-                self._logout,
-                summary="Log out: delete the caller's token, which must come from a login",
-                answer=bool,
-            ),
-        )
-
+    @route(
+        "POST /v1/acl/login",
+        "Log in with an auth method and receive an ACL token",
+        ANYBODY,
+        body=_LOGIN_FIELDS,
+        answer=Token,
+    )
     async def _login(self, request: ApiRequest) -> ApiResponse:
         fields = body_fields(request, _LOGIN_FIELDS, "Login")
         method, bearer = fields.text("AuthMethod"), fields.text("BearerToken").strip()
@@ -59,5 +49,11 @@ class LoginApi(AclFamily):
         token = await self._login_there(LoginCall(method, bearer, fields.text_map("Meta")))
         return json_response(token_shape(token, await self._names(AclPolicy), await self._names(AclRole)))
 
+    @route(
+        "POST /v1/acl/logout",
+        "Log out: delete the caller's token, which must come from a login",
+        ANYBODY,  # deletes the caller's own token
+        answer=bool,
+    )
     async def _logout(self, request: ApiRequest) -> ApiResponse:
         return json_response(await self._logout_there(LogoutCall(request.token)))

@@ -1,16 +1,17 @@
 """/v1/acl/auth-method and /v1/acl/binding-rule: how logins are verified, and which permissions they grant."""
 
-from collections.abc import Sequence
 from typing import Literal, NotRequired, TypedDict
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields, only
 from agent.api.common import answers
 from agent.api.common.answers import omit_empty
+from agent.api.common.endpoints import route
 from agent.definitions.acl_method import METHOD_FIELDS, RULE_FIELDS, read_binding_rule, read_method
-from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_agent, by_servers
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from mesh.acl.logins import check_rule
-from mesh.errors import ConfigError, InvalidRequest, Refused
+from mesh.errors import Code, ConfigError, InvalidRequest, Refused
 from mesh.model.acl import AclAuthMethod, AclBindingRule
 from mesh.model.duration import format_duration
 from mesh.model.pattern_budget import limited_patterns
@@ -52,99 +53,52 @@ class BindingRule(TypedDict):
 class AuthMethodsApi(AclFamily):
     """The endpoints for auth methods and binding rules."""
 
-    def _routes(self) -> Sequence[Route]:
-        method, rule = "/v1/acl/auth-method", "/v1/acl/binding-rule"
-        missing = (NOT_FOUND,)
-        return (
-            Route(
-                "GET",
-                f"{method}s",
-                self._list,
-                query=FRESH,
-                summary="List auth methods",
-                answer=list[AuthMethodEntry],
-            ),
-            Route("PUT", method, self._create, body=METHOD_FIELDS, summary="Create an auth method", answer=AuthMethod),
-            Route(
-                "GET",
-                f"{method}/:name",
-                self._get,
-                query=FRESH,
-                summary="Read an auth method",
-                answer=AuthMethod,
-                others=missing,
-            ),
-            Route(
-                "PUT",
-                f"{method}/:name",
-                self._update,
-                body=METHOD_FIELDS,
-                summary="Update an auth method",
-                answer=AuthMethod,
-            ),
-            Route(
-                "DELETE",
-                f"{method}/:name",
-                self._remove,
-                summary="Delete an auth method with its binding rules and tokens",
-                answer=bool,
-                others=missing,
-            ),
-            Route(
-                "GET",
-                f"{rule}s",
-                self._list_rules,
-                query=(*FRESH, "authmethod"),
-                summary="List binding rules",
-                answer=list[BindingRule],
-            ),
-            Route(
-                "PUT", rule, self._create_rule, body=RULE_FIELDS, summary="Create a binding rule", answer=BindingRule
-            ),
-            Route(
-                "GET",
-                f"{rule}/:id",
-                self._get_rule,
-                query=FRESH,
-                summary="Read a binding rule",
-                answer=BindingRule,
-                others=missing,
-            ),
-            Route(
-                "PUT",
-                f"{rule}/:id",
-                self._update_rule,
-                body=RULE_FIELDS,
-                summary="Update a binding rule",
-                answer=BindingRule,
-            ),
-            Route(
-                "DELETE",
-                f"{rule}/:id",
-                self._remove_rule,
-                summary="Delete a binding rule",
-                answer=bool,
-                others=missing,
-            ),
-        )
-
     # -- auth methods
 
+    @route(
+        "GET /v1/acl/auth-methods",
+        "List auth methods",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=list[AuthMethodEntry],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._seen(request, AclAuthMethod)
         return result.response([_method_entry(row) for row in rows])
 
+    @route(
+        "GET /v1/acl/auth-method/:name",
+        "Read an auth method",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=AuthMethod,
+        others=(NOT_FOUND,),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Bad request: Missing auth method name")
         rows, result = await self._seen(request, AclAuthMethod, name)
         return result.response(_method_shape(only(rows, "auth method")))
 
+    @route(
+        "PUT /v1/acl/auth-method",
+        "Create an auth method",
+        by_agent("acl", "write"),
+        body=METHOD_FIELDS,
+        answer=AuthMethod,
+    )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = body_fields(request, METHOD_FIELDS, "AuthMethod")
         method = read_method(fields, fields.text("Name"))
         old = next(iter(await self._rows(AclAuthMethod, method.name)), None)
         return json_response(_method_shape(await self._put(request, method, old)))
 
+    @route(
+        "PUT /v1/acl/auth-method/:name",
+        "Update an auth method",
+        by_agent("acl", "write"),
+        body=METHOD_FIELDS,
+        answer=AuthMethod,
+    )
     async def _update(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Bad request: Missing auth method name")
         fields = body_fields(request, METHOD_FIELDS, "AuthMethod")
@@ -158,22 +112,51 @@ class AuthMethodsApi(AclFamily):
             raise Refused(f"changing an auth method's type from {old.kind!r} to {method.kind!r} is not permitted")
         return await self._write(request, method, old)
 
+    @route(
+        "DELETE /v1/acl/auth-method/:name",
+        "Delete an auth method with its binding rules and tokens",
+        by_agent("acl", "write"),
+        answer=bool,
+        others=(NOT_FOUND,),
+    )
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Bad request: Missing auth method name")
         return await self._delete(request, AclAuthMethod, name, "auth method")
 
     # -- binding rules
 
+    @route(
+        "GET /v1/acl/binding-rules",
+        "List binding rules",
+        by_servers("acl", "read"),
+        query=(*FRESH, "authmethod"),
+        answer=list[BindingRule],
+    )
     async def _list_rules(self, request: ApiRequest) -> ApiResponse:
         wanted = request.params.get("authmethod")
         rows, result = await self._seen(request, AclBindingRule)
         return result.response([_rule_shape(row) for row in rows if wanted in ("", row.auth_method)])
 
+    @route(
+        "GET /v1/acl/binding-rule/:id",
+        "Read a binding rule",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=BindingRule,
+        others=(NOT_FOUND,),
+    )
     async def _get_rule(self, request: ApiRequest) -> ApiResponse:
         rule_id = request.capture("id", "Bad request: Missing binding rule ID")
         rows, result = await self._seen(request, AclBindingRule, rule_id)
         return result.response(_rule_shape(only(rows, "binding rule")))
 
+    @route(
+        "PUT /v1/acl/binding-rule",
+        "Create a binding rule",
+        by_agent("acl", "write"),
+        body=RULE_FIELDS,
+        answer=BindingRule,
+    )
     async def _create_rule(self, request: ApiRequest) -> ApiResponse:
         fields = body_fields(request, RULE_FIELDS, "BindingRule")
         if fields.text("ID"):
@@ -181,6 +164,13 @@ class AuthMethodsApi(AclFamily):
         rule = await self._read_rule(fields, self._runtime.new_uuid())
         return json_response(_rule_shape(await self._write(request, rule)))
 
+    @route(
+        "PUT /v1/acl/binding-rule/:id",
+        "Update a binding rule",
+        by_agent("acl", "write"),
+        body=RULE_FIELDS,
+        answer=BindingRule,
+    )
     async def _update_rule(self, request: ApiRequest) -> ApiResponse:
         rule_id = request.capture("id", "Bad request: Missing binding rule ID")
         fields = body_fields(request, RULE_FIELDS, "BindingRule")
@@ -198,7 +188,7 @@ class AuthMethodsApi(AclFamily):
         rule = read_binding_rule(fields, rule_id)
         methods = await self._rows(AclAuthMethod, rule.auth_method)
         if not methods:
-            raise Refused(f'cannot find auth method with name "{rule.auth_method}"')
+            raise Refused(f'cannot find auth method with name "{rule.auth_method}"', code=Code.AUTH_METHOD_NOT_FOUND)
         try:
             with limited_patterns():
                 check_rule(rule, methods[0])
@@ -206,6 +196,13 @@ class AuthMethodsApi(AclFamily):
             raise Refused(str(error)) from None
         return rule
 
+    @route(
+        "DELETE /v1/acl/binding-rule/:id",
+        "Delete a binding rule",
+        by_agent("acl", "write"),
+        answer=bool,
+        others=(NOT_FOUND,),
+    )
     async def _remove_rule(self, request: ApiRequest) -> ApiResponse:
         rule_id = request.capture("id", "Bad request: Missing binding rule ID")
         return await self._delete(request, AclBindingRule, rule_id, "binding rule")

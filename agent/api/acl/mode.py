@@ -1,10 +1,11 @@
 """/v1/acl/mode: the cluster's ACL mode. Consul has no such endpoint; it sets this in the servers' configuration."""
 
-from collections.abc import Sequence
 from typing import TypedDict, cast, get_args
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response, require_applied
+from agent.http.permission import ANYBODY, by_agent
+from agent.http.request import ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from mesh.errors import Refused
 from mesh.model.acl import AclMode, Default, Mode
@@ -22,23 +23,18 @@ class ClusterMode(TypedDict):
 class AclModeApi(StateFamily):
     """The endpoints that read and set the cluster's ACL mode."""
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route("GET", "/v1/acl/mode", self._get, summary="Read the ACL mode and default policy", answer=ClusterMode),
-            Route(
-                "PUT",
-                "/v1/acl/mode",
-                self._set,
-                body=("Mode", "DefaultPolicy"),
-                summary="Set the ACL mode: `off`, `warn` (record violations; protect only ACLs and backups) or `deny`",
-                answer=ClusterMode,
-            ),
-        )
-
+    @route("GET /v1/acl/mode", "Read the ACL mode and default policy", ANYBODY, answer=ClusterMode)
     async def _get(self, request: ApiRequest) -> ApiResponse:
         mode, _ = await self._read(request, GetAclMode())
         return json_response(_shape(mode))
 
+    @route(
+        "PUT /v1/acl/mode",
+        "Set the ACL mode: `off`, `warn` (record violations; protect only ACLs and backups) or `deny`",
+        by_agent("acl", "write"),
+        body=("Mode", "DefaultPolicy"),
+        answer=ClusterMode,
+    )
     async def _set(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), ("Mode", "DefaultPolicy"))
         old, _ = await self._read(request, GetAclMode())

@@ -1,16 +1,17 @@
 """/v1/acl/policy, /v1/acl/role and /v1/acl/templated-policy: the permissions that can be attached to tokens."""
 
 import hashlib
-from collections.abc import Sequence
 from typing import TypedDict
 
 from msgspec.structs import replace
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields, only
 from agent.api.acl.shapes import Policy, PolicyEntry, Role, policy_entry, policy_shape, role_shape
+from agent.api.common.endpoints import route
 from agent.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role, read_template
 from agent.definitions.acl_token import UUID
-from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_agent, by_servers
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES, Template
 from mesh.acl.names import require_policy_name
@@ -33,102 +34,35 @@ class TemplateEntry(TypedDict):
 class PoliciesApi(AclFamily):
     """The endpoints for policies, roles and templated policies."""
 
-    def _routes(self) -> Sequence[Route]:
-        policy, role = "/v1/acl/policy", "/v1/acl/role"
-        return (
-            Route(
-                "GET", "/v1/acl/policies", self._list, query=FRESH, summary="List policies", answer=list[PolicyEntry]
-            ),
-            Route("PUT", policy, self._create, body=POLICY_FIELDS, summary="Create a policy", answer=Policy),
-            Route(
-                "GET",
-                f"{policy}/:id",
-                self._get,
-                query=FRESH,
-                summary="Read a policy by ID",
-                answer=Policy,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                f"{policy}/name/:name",
-                self._get_by_name,
-                query=FRESH,
-                summary="Read a policy by name",
-                answer=Policy,
-                others=(NOT_FOUND,),
-            ),
-            Route("PUT", f"{policy}/:id", self._update, body=POLICY_FIELDS, summary="Update a policy", answer=Policy),
-            Route("DELETE", f"{policy}/:id", self._remove, summary="Delete a policy", answer=bool, others=(NOT_FOUND,)),
-            Route(
-                "GET",
-                "/v1/acl/roles",
-                self._list_roles,
-                query=(*FRESH, "policy"),
-                summary="List roles",
-                answer=list[Role],
-            ),
-            Route("PUT", role, self._create_role, body=ROLE_FIELDS, summary="Create a role", answer=Role),
-            Route(
-                "GET",
-                f"{role}/:id",
-                self._get_role,
-                query=FRESH,
-                summary="Read a role by ID",
-                answer=Role,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                f"{role}/name/:name",
-                self._get_role_by_name,
-                query=FRESH,
-                summary="Read a role by name",
-                answer=Role,
-                others=(NOT_FOUND,),
-            ),
-            Route("PUT", f"{role}/:id", self._update_role, body=ROLE_FIELDS, summary="Update a role", answer=Role),
-            Route(
-                "DELETE", f"{role}/:id", self._remove_role, summary="Delete a role", answer=bool, others=(NOT_FOUND,)
-            ),
-            Route(
-                "GET",
-                "/v1/acl/templated-policies",
-                self._templates,
-                summary="List the built-in templated policies",
-                answer=dict[str, TemplateEntry],
-            ),
-            Route(
-                "GET",
-                "/v1/acl/templated-policy/name/:template",
-                self._template,
-                summary="Read a templated policy",
-                answer=TemplateEntry,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "POST",
-                "/v1/acl/templated-policy/preview/:template",
-                self._preview,
-                body=("Name",),
-                summary="Preview the policy that a template generates for a name",
-                answer=Policy,
-                others=(NOT_FOUND,),
-            ),
-        )
-
     # -- policies
 
+    @route("GET /v1/acl/policies", "List policies", by_servers("acl", "read"), query=FRESH, answer=list[PolicyEntry])
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._seen(request, AclPolicy)
         return result.response([policy_entry(row) for row in rows])
 
+    @route(
+        "GET /v1/acl/policy/:id",
+        "Read a policy by ID",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=Policy,
+        others=(NOT_FOUND,),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         policy_id = request.capture("id", "Bad request: Missing policy ID")
         if UUID.fullmatch(policy_id) is None:
             raise Refused(f"{policy_id[:64]!r} is not a policy ID (a UUID); for a name, use /v1/acl/policy/name/")
         return await self._show(request, policy_id)
 
+    @route(
+        "GET /v1/acl/policy/name/:name",
+        "Read a policy by name",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=Policy,
+        others=(NOT_FOUND,),
+    )
     async def _get_by_name(self, request: ApiRequest) -> ApiResponse:
         return await self._show(request, request.capture("name", "Bad request: Missing policy Name"))
 
@@ -136,6 +70,7 @@ class PoliciesApi(AclFamily):
         rows, result = await self._seen(request, AclPolicy, key)
         return result.response(policy_shape(only(rows, "policy")))
 
+    @route("PUT /v1/acl/policy", "Create a policy", by_agent("acl", "write"), body=POLICY_FIELDS, answer=Policy)
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = body_fields(request, POLICY_FIELDS, "Policy")
         if fields.text("ID"):
@@ -143,6 +78,7 @@ class PoliciesApi(AclFamily):
         policy = read_policy(fields, self._runtime.new_uuid())
         return json_response(policy_shape(await self._write(request, policy)))
 
+    @route("PUT /v1/acl/policy/:id", "Update a policy", by_agent("acl", "write"), body=POLICY_FIELDS, answer=Policy)
     async def _update(self, request: ApiRequest) -> ApiResponse:
         policy_id = request.capture("id", "Bad request: Missing policy ID")
         fields = body_fields(request, POLICY_FIELDS, "Policy")
@@ -154,6 +90,7 @@ class PoliciesApi(AclFamily):
         policy = read_policy(fields, policy_id) if builtin is None else _renamed(fields, old, builtin)
         return json_response(policy_shape(await self._write(request, policy, old)))
 
+    @route("DELETE /v1/acl/policy/:id", "Delete a policy", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         policy_id = request.capture("id", "Bad request: Missing policy ID")
         if policy_id in BUILTIN_POLICIES:
@@ -163,14 +100,31 @@ class PoliciesApi(AclFamily):
 
     # -- roles
 
+    @route("GET /v1/acl/roles", "List roles", by_servers("acl", "read"), query=(*FRESH, "policy"), answer=list[Role])
     async def _list_roles(self, request: ApiRequest) -> ApiResponse:
         wanted, names = request.params.get("policy"), await self._names(AclPolicy)
         rows, result = await self._seen(request, AclRole)
         return result.response([role_shape(row, names) for row in rows if not wanted or wanted in row.grants.policies])
 
+    @route(
+        "GET /v1/acl/role/:id",
+        "Read a role by ID",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=Role,
+        others=(NOT_FOUND,),
+    )
     async def _get_role(self, request: ApiRequest) -> ApiResponse:
         return await self._show_role(request, request.capture("id", "Bad request: Missing role ID"))
 
+    @route(
+        "GET /v1/acl/role/name/:name",
+        "Read a role by name",
+        by_servers("acl", "read"),
+        query=FRESH,
+        answer=Role,
+        others=(NOT_FOUND,),
+    )
     async def _get_role_by_name(self, request: ApiRequest) -> ApiResponse:
         return await self._show_role(request, request.capture("name", "Bad request: Missing role Name"))
 
@@ -178,6 +132,7 @@ class PoliciesApi(AclFamily):
         rows, result = await self._seen(request, AclRole, key)
         return result.response(role_shape(only(rows, "role"), await self._names(AclPolicy)))
 
+    @route("PUT /v1/acl/role", "Create a role", by_agent("acl", "write"), body=ROLE_FIELDS, answer=Role)
     async def _create_role(self, request: ApiRequest) -> ApiResponse:
         fields = body_fields(request, ROLE_FIELDS, "Role")
         if fields.text("ID"):
@@ -185,6 +140,7 @@ class PoliciesApi(AclFamily):
         role = read_role(fields, self._runtime.new_uuid(), await self._rows(AclPolicy))
         return json_response(role_shape(await self._write(request, role), await self._names(AclPolicy)))
 
+    @route("PUT /v1/acl/role/:id", "Update a role", by_agent("acl", "write"), body=ROLE_FIELDS, answer=Role)
     async def _update_role(self, request: ApiRequest) -> ApiResponse:
         role_id = request.capture("id", "Bad request: Missing role ID")
         fields = body_fields(request, ROLE_FIELDS, "Role")
@@ -195,18 +151,40 @@ class PoliciesApi(AclFamily):
         role = read_role(fields, role_id, await self._rows(AclPolicy))
         return json_response(role_shape(await self._write(request, role, old), await self._names(AclPolicy)))
 
+    @route("DELETE /v1/acl/role/:id", "Delete a role", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))
     async def _remove_role(self, request: ApiRequest) -> ApiResponse:
         role_id = request.capture("id", "Bad request: Missing role ID")
         return await self._delete(request, AclRole, role_id, "role")
 
     # -- templated policies
 
+    @route(
+        "GET /v1/acl/templated-policies",
+        "List the built-in templated policies",
+        by_agent("acl", "read"),
+        answer=dict[str, TemplateEntry],
+    )
     async def _templates(self, request: ApiRequest) -> ApiResponse:
         return json_response({name: _template_shape(template) for name, template in TEMPLATES.items()})
 
+    @route(
+        "GET /v1/acl/templated-policy/name/:template",
+        "Read a templated policy",
+        by_agent("acl", "read"),
+        answer=TemplateEntry,
+        others=(NOT_FOUND,),
+    )
     async def _template(self, request: ApiRequest) -> ApiResponse:
         return json_response(_template_shape(_template(request)))
 
+    @route(
+        "POST /v1/acl/templated-policy/preview/:template",
+        "Preview the policy that a template generates for a name",
+        by_agent("acl", "read"),
+        body=("Name",),
+        answer=Policy,
+        others=(NOT_FOUND,),
+    )
     async def _preview(self, request: ApiRequest) -> ApiResponse:
         template = _template(request)
         fields = body_fields(request, ("Name",), "Templated policy") if request.body else Fields(None, ("Name",))

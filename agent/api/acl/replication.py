@@ -1,11 +1,13 @@
 """/v1/acl/replication: the status of ACL replication from the primary datacenter."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Literal, TypedDict
 
 from agent.api.acl.family import AclFamily
+from agent.api.common.endpoints import route
 from agent.api.common.shapes import rfc3339
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import ANYBODY
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import AclCopyCall, AclCopyReport
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
@@ -42,17 +44,12 @@ class ReplicationApi(AclFamily):
         super().__init__(backend, datacenter, runtime, mode=mode)
         self._ask = ask
 
-    def _routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/acl/replication",
-                self._get,
-                summary="Read the status of ACL replication from the primary datacenter",
-                answer=Replication,
-            ),
-        )
-
+    @route(
+        "GET /v1/acl/replication",
+        "Read the status of ACL replication from the primary datacenter",
+        ANYBODY,
+        answer=Replication,
+    )
     async def _get(self, _: ApiRequest) -> ApiResponse:
         report = await self._ask(AclCopyCall())
         is_copied = bool(report.datacenter)

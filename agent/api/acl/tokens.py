@@ -1,21 +1,23 @@
 """/v1/acl/token, /v1/acl/tokens and /v1/acl/bootstrap: ACL token management."""
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields
 from agent.api.acl.shapes import ExpandedToken, FirstToken, Token, policy_shape, role_shape, token_shape
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, ready
 from agent.config.acl import Acl
 from agent.definitions.acl_token import TOKEN_FIELDS, Links, read_changed_token, read_new_token
-from agent.http.request import Answer, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import ANYBODY, by_agent, by_servers
+from agent.http.request import Answer, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import MalformedJson
 from agent.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
-from mesh.errors import InvalidRequest, MeshError, Refused, UnknownToken
+from mesh.errors import Code, InvalidRequest, MeshError, Refused, UnknownToken
 from mesh.model.acl import ANONYMOUS_ACCESSOR, AclPolicy, AclRole, AclToken, Mode
 from mesh.model.query import FindAclToken, GetAclMode, ListAcl, ReadOptions
 
@@ -53,48 +55,13 @@ class TokensApi(AclFamily):
         self._make_first = make_first
         self._copies = copies
 
-    def _routes(self) -> Sequence[Route]:
-        token = "/v1/acl/token"
-        filters = ("policy", "role", "authmethod", "servicename")
-        return (
-            Route(
-                "PUT",
-                "/v1/acl/bootstrap",
-                self._bootstrap,
-                body=("BootstrapSecret",),
-                summary="Create the initial management token; this works only once",
-                answer=FirstToken,
-            ),
-            Route(
-                "GET",
-                "/v1/acl/tokens",
-                self._list,
-                query=(*FRESH, *filters),
-                summary="List tokens, optionally filtered by one policy, role, auth method or service",
-                answer=list[Token],
-            ),
-            Route("PUT", token, self._create, body=TOKEN_FIELDS, summary="Create a token", answer=Token),
-            Route("GET", f"{token}/self", self._get_own, query=FRESH, summary="Read the caller's token", answer=Token),
-            Route(
-                "GET",
-                f"{token}/:id",
-                self._get,
-                query=(*FRESH, "expanded"),
-                summary="Read a token by accessor ID",
-                answer=Token,
-                others=(Answer(200, ExpandedToken),),
-            ),
-            Route(
-                "PUT",
-                f"{token}/:id",
-                self._update,
-                body=TOKEN_FIELDS,
-                summary="Update a token, or clone it with `<id>/clone`",
-                answer=Token,
-            ),
-            Route("DELETE", f"{token}/:id", self._remove, summary="Delete a token", answer=bool, others=(Answer(404),)),
-        )
-
+    @route(
+        "PUT /v1/acl/bootstrap",
+        "Create the initial management token; this works only once",
+        ANYBODY,
+        body=("BootstrapSecret",),
+        answer=FirstToken,
+    )
     async def _bootstrap(self, request: ApiRequest) -> ApiResponse:
         secret = body_fields(request, ("BootstrapSecret",), "Request").text("BootstrapSecret") if request.body else ""
         token = await self._make_first(FirstTokenCall(secret))
@@ -103,6 +70,13 @@ class TokensApi(AclFamily):
 
     # -- reading
 
+    @route(
+        "GET /v1/acl/tokens",
+        "List tokens, optionally filtered by one policy, role, auth method or service",
+        by_servers("acl", "read"),
+        query=(*FRESH, "policy", "role", "authmethod", "servicename"),
+        answer=list[Token],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         wanted = {name: request.params.get(name) for name in ("policy", "role", "authmethod", "servicename")}
         if sum(map(bool, wanted.values())) > 1:
@@ -112,13 +86,22 @@ class TokensApi(AclFamily):
         found = [row for row in rows if _fits(row, wanted)]
         return await ready(self._rows_response(request, found, result, lambda row: token_shape(row, policies, roles)))
 
+    @route(
+        "GET /v1/acl/token/:id",
+        "Read a token by accessor ID",
+        by_servers("acl", "read"),
+        query=(*FRESH, "expanded"),
+        answer=Token,
+        others=(Answer(200, ExpandedToken),),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         accessor = request.capture("id", "Bad request: Missing token ID")
         rows, result = await self._whole(request, accessor)
         if not rows:
-            raise UnknownToken(_MISSING)
+            raise UnknownToken(_MISSING, code=Code.ACL_OBJECT_NOT_FOUND)
         return await self._answer_token(request, rows[0], result)
 
+    @route("GET /v1/acl/token/self", "Read the caller's token", ANYBODY, query=FRESH, answer=Token)
     async def _get_own(self, request: ApiRequest) -> ApiResponse:
         found, result = await self._read(request, FindAclToken(request.token))
         if found is None:
@@ -156,17 +139,25 @@ class TokensApi(AclFamily):
             written = replace(written, created_at_s=found.created_at_s, expires_at_s=found.expires_at_s)
         return json_response(token_shape(written, await self._names(AclPolicy), await self._names(AclRole)))
 
+    @route("PUT /v1/acl/token", "Create a token", by_agent("acl", "write"), body=TOKEN_FIELDS, answer=Token)
     async def _create(self, request: ApiRequest) -> ApiResponse:
         new, links = self._runtime.new_uuid, await self._links()
         try:
             fields = body_fields(request, TOKEN_FIELDS, "Token")
             token = read_new_token(fields, links, accessor=new(), secret=new(), now_s=self._unix_time_s())
         except MalformedJson as error:
-            raise InvalidRequest(f"Bad request: Token decoding failed: {error}") from None
+            raise InvalidRequest(f"Bad request: Token decoding failed: {error}", code=error.code) from None
         if await self._rows(AclToken, token.accessor):
             raise Refused("Invalid Token: AccessorID is already in use")
         return await self._written(request, token, life_s=fields.duration_s("ExpirationTTL", bare=True))
 
+    @route(
+        "PUT /v1/acl/token/:id",
+        "Update a token, or clone it with `<id>/clone`",
+        by_agent("acl", "write"),
+        body=TOKEN_FIELDS,
+        answer=Token,
+    )
     async def _update(self, request: ApiRequest) -> ApiResponse:
         accessor = request.capture("id", "Bad request: Missing token ID")
         if accessor.endswith("/clone"):
@@ -181,14 +172,14 @@ class TokensApi(AclFamily):
         try:
             token = read_changed_token(fields, links, old, now_s=self._unix_time_s())
         except MalformedJson as error:
-            raise InvalidRequest(f"Bad request: Token decoding failed: {error}") from None
+            raise InvalidRequest(f"Bad request: Token decoding failed: {error}", code=error.code) from None
         return await self._written(request, token, old)
 
     async def _clone(self, request: ApiRequest, accessor: str) -> ApiResponse:
         fields = body_fields(request, TOKEN_FIELDS, "Token")
         old = await self._old(request, accessor)
         if old is None:
-            raise UnknownToken(_MISSING)
+            raise UnknownToken(_MISSING, code=Code.ACL_OBJECT_NOT_FOUND)
         if old.auth_method:
             raise Refused("Cannot clone a token created from an auth method")
         new = self._runtime.new_uuid
@@ -220,6 +211,7 @@ class TokensApi(AclFamily):
         """Return the stored token with this accessor ID, or None."""
         return next(iter((await self._whole(request, accessor))[0]), None)
 
+    @route("DELETE /v1/acl/token/:id", "Delete a token", by_agent("acl", "write"), answer=bool, others=(Answer(404),))
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         accessor = request.capture("id", "Bad request: Missing token ID")
         if accessor == ANONYMOUS_ACCESSOR:

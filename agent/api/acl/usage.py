@@ -3,8 +3,10 @@
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypedDict
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_servers
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.traffic_calls import EdgesGathered
 from agent.state.backend import Backend
 from mesh.acl.rights import Access
@@ -65,18 +67,13 @@ class AclUsageApi(StateFamily):
         self._notes = notes
         self._edges = edges
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/acl/usage",
-                self._get,
-                query=("accessor", "refused"),
-                summary="List the permissions that each token used in ACL mode `warn`",
-                answer=AclUsage,
-            ),
-        )
-
+    @route(
+        "GET /v1/acl/usage",
+        "List the permissions that each token used in ACL mode `warn`",
+        by_servers("acl", "read"),
+        query=("accessor", "refused"),
+        answer=AclUsage,
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         accessor, only_refused = request.params.get("accessor"), request.params.flag("refused")
         notes = await self._notes(request.token)

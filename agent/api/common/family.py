@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.api.common import answers
+from agent.api.common.endpoints import Endpoints
 from agent.api.common.filtering import RowKind, filtered, matcher
 from agent.http.large_body import LargeBody, json_list
 from agent.http.messages import FILTERED_BY_ACLS, TextHeaders
@@ -27,7 +28,7 @@ from agent.state.backend import Backend
 from agent.state.read_cache import CacheUse, ReadCache
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
-from mesh.errors import MeshError
+from mesh.errors import CODE_HEADER, Code, MeshError
 from mesh.model.acl import ANONYMOUS_SECRET
 from mesh.model.query import AnswerT, Asks, ReadMeta, ReadOptions
 from mesh.model.slices import Sliced, fits_one_step
@@ -79,12 +80,12 @@ class ReadResult(msgspec.Struct, frozen=True):
         """Return `value` as a JSON response with the query headers."""
         return json_response(value, headers=self.headers)
 
-    def not_found(self, text: str) -> ApiResponse:
+    def not_found(self, text: str, code: Code = Code.OTHER) -> ApiResponse:
         """Return a 404 response with the message `text`.
 
         The response has the X-Consul-Index header, so that a client can start a blocking query for the missing object.
         """
-        return text_response(text, status=404, headers=self.headers)
+        return text_response(text, status=404, headers=(*self.headers, (CODE_HEADER, code)))
 
 
 class Given:
@@ -146,7 +147,7 @@ def _kept_bytes(response: ApiResponse) -> int:
     return ANSWER_BYTES + 2 * len(response.body)
 
 
-class StateFamily:
+class StateFamily(Endpoints):
     """The base class of endpoints that access the cluster's state through a backend."""
 
     def __init__(self, backend: Backend, datacenter: str, cache: ReadCache | None = None, *, node: str = "") -> None:

@@ -6,9 +6,11 @@ from typing import TypedDict
 import trio
 
 from agent.api.common import answers
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.gossip.user_events import UserEvent, UserEvents
-from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, Route, index_header, json_response
+from agent.http.permission import by_agent, by_handler
+from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, index_header, json_response
 from agent.rpc.calls import EventCall
 from agent.state.backends.asking import Datacenter
 from mesh.errors import LimitExceeded, Refused
@@ -30,7 +32,7 @@ class Event(TypedDict):
     LTime: int
 
 
-class EventsApi:
+class EventsApi(Endpoints):
     """The user event endpoints. Events travel by gossip, so they need no leader."""
 
     def __init__(self, events: UserEvents, backend: Datacenter, datacenter: str) -> None:
@@ -39,29 +41,15 @@ class EventsApi:
         self._backend = backend
         self._datacenter = datacenter
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/event/fire/:name",
-                self._fire,
-                body_bytes_max=PAYLOAD_BYTES_MAX,
-                query=("node", "service", "tag"),
-                body=(),
-                summary="Fire a user event; the body is its payload",
-                answer=Event,
-            ),
-            Route(
-                "GET",
-                "/v1/event/list",
-                self._list,
-                query=("name", "index", "wait"),
-                headers=(FILTERED_HEADER,),
-                summary="List the recent events that this agent received, oldest first",
-                answer=list[Event],
-            ),
-        )
-
+    @route(
+        "PUT /v1/event/fire/:name",
+        "Fire a user event; the body is its payload",
+        by_agent("event", "write", ":name"),
+        body_bytes_max=PAYLOAD_BYTES_MAX,
+        query=("node", "service", "tag"),
+        body=(),
+        answer=Event,
+    )
     async def _fire(self, request: ApiRequest) -> ApiResponse:
         name, params = request.capture("name", "Missing name"), request.params
         filters = {key: params.get(key) for key in ("node", "service", "tag")}
@@ -81,6 +69,14 @@ class EventsApi:
             raise Refused(f"{text}: {error}. Shorten the payload, the name or the filters") from error
         return json_response(_shape(event))
 
+    @route(
+        "GET /v1/event/list",
+        "List the recent events that this agent received, oldest first",
+        by_handler("event", "read", "less"),
+        query=("name", "index", "wait"),
+        headers=(FILTERED_HEADER,),
+        answer=list[Event],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         """List recent events. With `index`, block until the newest event changes.
 

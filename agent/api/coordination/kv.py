@@ -5,9 +5,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import kv_shape
+from agent.http.permission import by_servers
 from agent.http.promises import Promise
 from agent.http.request import (
     BODY_BYTES_MAX,
@@ -47,41 +51,25 @@ class KvApi(StateFamily):
         super().__init__(backend, datacenter)
         self._value_bytes_max = value_bytes_max  # limits.kv_max_value_size
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/kv/:key",
-                self._get,
-                query=(*READ, "recurse", "keys", "separator", "raw"),
-                summary="Read a key, all keys with a prefix (`recurse`), or only their names (`keys`)",
-                answer=list[answers.KvPair],
-                others=(
-                    Answer(shape=list[str], when="With `keys`: the key names"),
-                    Answer(content_type=_RAW_TYPE, when="With `raw`: the value"),
-                    NOT_FOUND,
-                ),
-            ),
-            Route(
-                "PUT",
-                "/v1/kv/:key",
-                self._put,
-                body_bytes_max=self._value_bytes_max,
-                query=("flags", "cas", "acquire", "release"),
-                body=(),
-                summary="Create or update a key; returns false if `cas`, `acquire` or `release` fails",
-                answer=bool,
-            ),
-            Route(
-                "DELETE",
-                "/v1/kv/:key",
-                self._delete,
-                query=("recurse", "cas"),
-                summary="Delete a key, or all keys with a prefix (`recurse`)",
-                answer=bool,
-            ),
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes, with the configured size limit of a value."""
+        return tuple(
+            replace(one, body_bytes_max=self._value_bytes_max) if one.method == "PUT" else one
+            for one in super().routes()
         )
 
+    @route(
+        "GET /v1/kv/:key",
+        "Read a key, all keys with a prefix (`recurse`), or only their names (`keys`)",
+        by_servers("key", "read", ":key"),
+        query=(*READ, "recurse", "keys", "separator", "raw"),
+        answer=list[answers.KvPair],
+        others=(
+            Answer(shape=list[str], when="With `keys`: the key names"),
+            Answer(content_type=_RAW_TYPE, when="With `raw`: the value"),
+            NOT_FOUND,
+        ),
+    )
     def _get(self, request: ApiRequest) -> Reply:
         params, key = request.params, request.captures["key"]
         if params.has("keys"):
@@ -115,6 +103,14 @@ class KvApi(StateFamily):
             return ApiResponse(404, headers=result.headers)
         return self._response(entry, result, _one_shape)
 
+    @route(
+        "PUT /v1/kv/:key",
+        "Create or update a key; returns false if `cas`, `acquire` or `release` fails",
+        by_servers("key", "write", ":key"),
+        query=("flags", "cas", "acquire", "release"),
+        body=(),
+        answer=bool,
+    )
     def _put(self, request: ApiRequest) -> Reply:
         params, key = request.params, request.captures["key"]
         _require_key(key)
@@ -130,6 +126,13 @@ class KvApi(StateFamily):
             command = KvSet(key=key, value=request.body, flags=flags, cas_index=_number(request, "cas"))
         return _Write(self._backend(request), command)
 
+    @route(
+        "DELETE /v1/kv/:key",
+        "Delete a key, or all keys with a prefix (`recurse`)",
+        by_servers("key", "write", ":key"),
+        query=("recurse", "cas"),
+        answer=bool,
+    )
     def _delete(self, request: ApiRequest) -> Reply:
         params, key = request.params, request.captures["key"]
         _refuse_conflict(request, "recurse", "cas")

@@ -1,13 +1,14 @@
 """/v1/session: sessions, which hold locks in the KV store."""
 
-from collections.abc import Sequence
 from typing import TypedDict, cast, get_args
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import session_shape
 from agent.definitions.fields import refuse_tenancy
-from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, Route, json_response, require_applied
+from agent.http.permission import Precheck, by_servers, readable
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
@@ -49,64 +50,32 @@ class SessionsApi(StateFamily):
         self._ttl_s_min = ttl_s_min  # session_ttl_min
         self._node = node
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/session/create",
-                self._create,
-                body=_FIELDS,
-                summary="Create a session, which can lock keys",
-                answer=answers.Created,
-            ),
-            Route("PUT", "/v1/session/destroy/:session", self._destroy, summary="Destroy a session", answer=bool),
-            Route(
-                "PUT",
-                "/v1/session/renew/:session",
-                self._renew,
-                summary="Renew a session's TTL",
-                answer=list[answers.Session],
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                "/v1/session/info/:session",
-                self._info,
-                query=READ,
-                summary="Read a session; returns an empty list if it does not exist",
-                answer=list[answers.Session],
-            ),
-            Route(
-                "GET",
-                "/v1/session/node/:node",
-                self._of_node,
-                query=READ,
-                summary="List the sessions of a node",
-                answer=list[answers.Session],
-            ),
-            Route(
-                "GET", "/v1/session/list", self._list, query=READ, summary="List sessions", answer=list[answers.Session]
-            ),
-            Route(
-                "GET",
-                "/v1/session/locks",
-                self._list_locks,
-                query=READ,
-                summary="List the locked keys, each with its session",
-                answer=list[LockedKey],
-            ),
-        )
-
+    @route(
+        "PUT /v1/session/create",
+        "Create a session, which can lock keys",
+        by_servers("session", "write"),
+        precheck=Precheck.any_of("session"),
+        body=_FIELDS,
+        answer=answers.Created,
+    )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json() if request.body else None, _FIELDS)
         session = _session(fields, self._runtime.new_uuid(), self._node, self._ttl_s_min)
         require_applied(await self._backend(request).apply(SessionCreate(session)), prefix="apply failed: ")
         return json_response({"ID": session.session_id})
 
+    @route("PUT /v1/session/destroy/:session", "Destroy a session", by_servers("session", "write"), answer=bool)
     async def _destroy(self, request: ApiRequest) -> ApiResponse:
         session_id = request.capture("session", "Missing session")
         return json_response(require_applied(await self._backend(request).apply(SessionDestroy(session_id))))
 
+    @route(
+        "PUT /v1/session/renew/:session",
+        "Renew a session's TTL",
+        by_servers("session", "write"),
+        answer=list[answers.Session],
+        others=(NOT_FOUND,),
+    )
     async def _renew(self, request: ApiRequest) -> ApiResponse:
         session_id = request.capture("session", "Missing session")
         session = await self._backend(request).renew_session(session_id)
@@ -114,18 +83,40 @@ class SessionsApi(StateFamily):
             raise NotFound(f"Session id '{session_id}' not found")
         return json_response([session_shape(session)])
 
+    @route(
+        "GET /v1/session/info/:session",
+        "Read a session; returns an empty list if it does not exist",
+        readable("session"),
+        query=READ,
+        answer=list[answers.Session],
+    )
     async def _info(self, request: ApiRequest) -> ApiResponse:
         session, result = await self._read(request, GetSession(request.capture("session", "Missing session")))
         return result.response([] if session is None else [session_shape(session)])
 
+    @route(
+        "GET /v1/session/node/:node",
+        "List the sessions of a node",
+        readable("session"),
+        query=READ,
+        answer=list[answers.Session],
+    )
     async def _of_node(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListSessions(request.capture("node", "Missing node name")), session_shape)
 
+    @route(
+        "GET /v1/session/locks",
+        "List the locked keys, each with its session",
+        readable("key"),
+        query=READ,
+        answer=list[LockedKey],
+    )
     async def _list_locks(self, request: ApiRequest) -> ApiResponse:
         locks, result = await self._read(request, ListLocks())
         shapes: list[LockedKey] = [{"Key": lock.key, "Session": lock.session} for lock in locks]
         return result.response(shapes)
 
+    @route("GET /v1/session/list", "List sessions", readable("session"), query=READ, answer=list[answers.Session])
     async def _list(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListSessions(), session_shape)
 

@@ -1,12 +1,13 @@
 """/v1/txn: atomic transactions on the KV store and the catalog."""
 
 import base64
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import NotRequired, TypedDict
 
 from msgspec.structs import replace
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import check_shape, kv_shape, node_service_shape, node_shape
 from agent.api.common.warnings import WARNING, warning_headers
@@ -14,6 +15,7 @@ from agent.api.discovery.registration import check_row, node_row, service_row, w
 from agent.definitions.fields import refuse_tenancy
 from agent.http.body_types import Schema, describe_body
 from agent.http.large_body import enclosed, json_list
+from agent.http.permission import by_servers
 from agent.http.request import (
     BODY_BYTES_MAX,
     JSON_TYPE,
@@ -27,10 +29,11 @@ from agent.http.request import (
     require_applied,
     text_response,
 )
+from agent.parsing.error_texts import code_of_text
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.state.backend import Backend
 from agent.system.slices import run_sliced
-from mesh.errors import InvalidRequest, Refused, TooNew
+from mesh.errors import CODE_HEADER, Code, InvalidRequest, Refused, TooNew
 from mesh.model.command import Applied, Transaction
 from mesh.model.query import ReadTransaction
 from mesh.model.slices import fits_one_step
@@ -84,6 +87,18 @@ class TransactionFailure(TypedDict):
     Errors: list[TransactionError]
 
 
+def _body_schema() -> Schema:
+    """Return the JSON schema of a transaction: a list of operations, each of one kind."""
+    kinds: Schema = {"KV": describe_body(_KV)}
+    for kind in _KINDS[1:]:
+        fields: Schema = {"Verb": {"type": "string"}, kind: {"type": "object"}}
+        if kind == "Service":
+            fields["Node"] = {"type": "string"}
+        kinds[kind] = {"type": "object", "properties": fields, "additionalProperties": False}
+    operation = {"type": "object", "properties": kinds, "additionalProperties": False, "maxProperties": 1}
+    return {"type": "array", "items": operation}
+
+
 class TransactionsApi(StateFamily):
     """The transaction endpoint. Read-only transactions bypass the Raft log and never block."""
 
@@ -104,23 +119,21 @@ class TransactionsApi(StateFamily):
         self._value_bytes_max = value_bytes_max
         self._body_bytes_max = max(body_bytes_max, value_bytes_max)
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/txn",
-                self._run,
-                body_bytes_max=self._body_bytes_max,
-                query=("stale", "consistent"),
-                body=(),
-                body_schema=_body_schema,
-                summary="Run several read and write operations atomically",
-                answer=TransactionResult,
-                others=(Answer(409, TransactionFailure, "Rolled back; lists the failed operations"),),
-                headers=(*READ_HEADERS[1:], WARNING),
-            ),
-        )
+    def routes(self) -> tuple[Route, ...]:
+        """Return the route, with the configured size limit of a transaction."""
+        return tuple(replace(one, body_bytes_max=self._body_bytes_max) for one in super().routes())
 
+    @route(
+        "PUT /v1/txn",
+        "Run several read and write operations atomically",
+        by_servers("key", "write"),
+        query=("stale", "consistent"),
+        body=(),
+        body_schema=_body_schema,
+        answer=TransactionResult,
+        others=(Answer(409, TransactionFailure, "Rolled back; lists the failed operations"),),
+        headers=(*READ_HEADERS[1:], WARNING),
+    )
     async def _run(self, request: ApiRequest) -> ApiResponse:
         try:
             items = request.json()
@@ -133,7 +146,7 @@ class TransactionsApi(StateFamily):
                 return text_response(text, status=413)
             operations = tuple(_operation(item, self._datacenter) for item in items)
         except MalformedJson as error:
-            raise InvalidRequest(f"Failed to parse body: {error}") from None
+            raise InvalidRequest(f"Failed to parse body: {error}", code=error.code) from None
         for operation in operations:
             if isinstance(operation, KvOperation) and len(operation.value) > self._value_bytes_max:
                 size = f"({len(operation.value)} > {self._value_bytes_max} bytes)"
@@ -170,23 +183,13 @@ def _as_first_released(operation: Operation) -> Operation:
     return operation
 
 
-def _body_schema() -> Schema:
-    """Return the JSON schema of a transaction: a list of operations, each of one kind."""
-    kinds: Schema = {"KV": describe_body(_KV)}
-    for kind in _KINDS[1:]:
-        fields: Schema = {"Verb": {"type": "string"}, kind: {"type": "object"}}
-        if kind == "Service":
-            fields["Node"] = {"type": "string"}
-        kinds[kind] = {"type": "object", "properties": fields, "additionalProperties": False}
-    operation = {"type": "object", "properties": kinds, "additionalProperties": False, "maxProperties": 1}
-    return {"type": "array", "items": operation}
-
-
 async def _response(answer: TransactionAnswer, headers: tuple[tuple[str, str], ...] = ()) -> ApiResponse:
     if answer.errors:
         errors: list[TransactionError] = [{"OpIndex": error.position, "What": error.reason} for error in answer.errors]
         failure: TransactionFailure = {"Results": None, "Errors": errors}
-        return json_response(failure, status=409, headers=headers)
+        codes = [code_of_text(error.reason) for error in answer.errors]
+        code = Code.PERMISSION_DENIED if Code.PERMISSION_DENIED in codes else codes[0]
+        return json_response(failure, status=409, headers=(*headers, (CODE_HEADER, code)))
     if not fits_one_step(answer.rows):
         rows = await run_sliced(json_list(answer.rows, _row_shape))
         body = await run_sliced(enclosed(b'{"Results":', rows, b',"Errors":null}'))

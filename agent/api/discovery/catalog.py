@@ -1,11 +1,11 @@
 """/v1/catalog: lists nodes and services, and registers external nodes and services that have no agent."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
 from msgspec.structs import replace
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.filtering import filtered, filtered_map, matcher
 from agent.api.common.shapes import node_service_shape, node_shape, service_node_shape
@@ -17,7 +17,8 @@ from agent.api.discovery.registration import (
     register_command,
     with_upstream_types,
 )
-from agent.http.request import READ, ApiRequest, ApiResponse, Reply, Route, json_response, require_applied
+from agent.http.permission import ANYBODY, Precheck, by_servers, readable
+from agent.http.request import READ, ApiRequest, ApiResponse, Reply, json_response, require_applied
 from agent.system.slices import run_sliced
 from mesh.errors import TooNew
 from mesh.model.catalog import ServiceNode
@@ -44,89 +45,28 @@ class NodeServiceList(TypedDict):
 class CatalogApi(StateFamily):
     """The catalog endpoints. They list instances regardless of their health."""
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/catalog/datacenters",
-                self._datacenters,
-                summary="List the known datacenters, nearest first",
-                answer=list[str],
-            ),
-            Route(
-                "GET",
-                "/v1/catalog/nodes",
-                self._nodes,
-                query=(*READ, "filter", "near", "node-meta", "peer"),
-                summary="List nodes",
-                answer=list[answers.Node],
-            ),
-            Route(
-                "GET",
-                "/v1/catalog/services",
-                self._services,
-                query=(*READ, "filter", "node-meta", "peer"),
-                summary="List service names, each with the tags of its instances",
-                answer=dict[str, list[str]],
-            ),
-            Route(
-                "GET",
-                "/v1/catalog/service/:service",
-                self._service,
-                query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
-                summary="List the instances of a service, regardless of health",
-                answer=list[answers.CatalogService],
-            ),
-            Route(
-                "GET",
-                "/v1/catalog/connect/:service",
-                self._connect,
-                query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
-                summary="List the mesh-capable instances of a service: its sidecars and Connect-native instances",
-                answer=list[answers.CatalogService],
-            ),
-            Route(
-                "GET",
-                "/v1/catalog/node/:node",
-                self._node,
-                query=(*READ, "filter", "peer"),
-                summary="Read a node and its services, keyed by ID; null if the node does not exist",
-                answer=NodeServices | None,
-            ),
-            Route(
-                "GET",
-                "/v1/catalog/node-services/:node",
-                self._node_services,
-                query=(*READ, "filter", "peer"),
-                summary="Read a node and a list of its services",
-                answer=NodeServiceList,
-            ),
-            Route(
-                "PUT",
-                "/v1/catalog/register",
-                self._register,
-                body=REGISTER_FIELDS,
-                summary="Register a node, service or check directly in the catalog, without an agent",
-                answer=bool,
-                headers=(WARNING,),
-            ),
-            Route(
-                "PUT",
-                "/v1/catalog/deregister",
-                self._deregister,
-                body=DEREGISTER_FIELDS,
-                summary="Deregister a node, service or check from the catalog",
-                answer=bool,
-            ),
-        )
-
+    @route("GET /v1/catalog/datacenters", "List the known datacenters, nearest first", ANYBODY, answer=list[str])
     async def _datacenters(self, request: ApiRequest) -> ApiResponse:
         return json_response(list(await self._backend(request).datacenters()))
 
+    @route(
+        "GET /v1/catalog/nodes",
+        "List nodes",
+        readable("node"),
+        query=(*READ, "filter", "near", "node-meta", "peer"),
+        answer=list[answers.Node],
+    )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
         peer, query = request.params.get("peer"), ListNodes(request.params.node_meta(), self._near(request))
         return await self._list_of(request, of_peer(peer, query), lambda row: node_shape(row, peer), "node")
 
+    @route(
+        "GET /v1/catalog/services",
+        "List service names, each with the tags of its instances",
+        readable("service"),
+        query=(*READ, "filter", "node-meta", "peer"),
+        answer=dict[str, list[str]],
+    )
     def _services(self, request: ApiRequest) -> Reply:
         if request.params.get("filter"):
             return self._filtered_services(request)
@@ -150,9 +90,23 @@ class CatalogApi(StateFamily):
 
         return result.response(await run_sliced(matching()))
 
+    @route(
+        "GET /v1/catalog/service/:service",
+        "List the instances of a service, regardless of health",
+        readable("service", "node"),
+        query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
+        answer=list[answers.CatalogService],
+    )
     def _service(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=False)
 
+    @route(
+        "GET /v1/catalog/connect/:service",
+        "List the mesh-capable instances of a service: its sidecars and Connect-native instances",
+        readable("service", "node"),
+        query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
+        answer=list[answers.CatalogService],
+    )
     def _connect(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=True)
 
@@ -169,6 +123,13 @@ class CatalogApi(StateFamily):
             request, of_peer(peer, query), lambda row: service_node_shape(row, peer), "service-node"
         )
 
+    @route(
+        "GET /v1/catalog/node/:node",
+        "Read a node and its services, keyed by ID; null if the node does not exist",
+        readable("service", "node"),
+        query=(*READ, "filter", "peer"),
+        answer=NodeServices | None,
+    )
     async def _node(self, request: ApiRequest) -> ApiResponse:
         peer, query = request.params.get("peer"), GetNodeServices(request.capture("node", "Missing node name"))
         found, result = await self._read(request, of_peer(peer, query))
@@ -182,6 +143,13 @@ class CatalogApi(StateFamily):
         }
         return result.response(shape)
 
+    @route(
+        "GET /v1/catalog/node-services/:node",
+        "Read a node and a list of its services",
+        readable("service", "node"),
+        query=(*READ, "filter", "peer"),
+        answer=NodeServiceList,
+    )
     async def _node_services(self, request: ApiRequest) -> ApiResponse:
         peer, query = request.params.get("peer"), GetNodeServices(request.capture("node", "Missing node name"))
         found, result = await self._read(request, of_peer(peer, query))
@@ -195,6 +163,15 @@ class CatalogApi(StateFamily):
         }
         return result.response(shape)
 
+    @route(
+        "PUT /v1/catalog/register",
+        "Register a node, service or check directly in the catalog, without an agent",
+        by_servers("node", "write"),
+        precheck=Precheck.any_of("node", "service"),
+        body=REGISTER_FIELDS,
+        answer=bool,
+        headers=(WARNING,),
+    )
     async def _register(self, request: ApiRequest) -> ApiResponse:
         command, datacenter = register_command(request.json(), self._datacenter)
         backend = self._backend(request).in_datacenter(datacenter)
@@ -209,6 +186,14 @@ class CatalogApi(StateFamily):
         notices = list(ignored_keys(service.proxy))
         return json_response(is_applied, headers=warning_headers(f"service {service.service_id}", notices))
 
+    @route(
+        "PUT /v1/catalog/deregister",
+        "Deregister a node, service or check from the catalog",
+        by_servers("node", "write"),
+        precheck=Precheck.any_of("node", "service"),
+        body=DEREGISTER_FIELDS,
+        answer=bool,
+    )
     async def _deregister(self, request: ApiRequest) -> ApiResponse:
         command, datacenter = deregister_command(request.json(), self._datacenter)
         return json_response(require_applied(await self._backend(request).in_datacenter(datacenter).apply(command)))

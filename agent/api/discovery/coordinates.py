@@ -4,18 +4,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypedDict
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily, ready
 from agent.api.common.shapes import coordinate_shape
-from agent.http.request import (
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    Route,
-    empty_response,
-    json_response,
-    require_applied,
-)
+from agent.http.permission import ANYBODY, Precheck, by_agent, by_servers, readable
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.calls import Place
 from agent.state.backend import Backend
@@ -52,37 +45,12 @@ class CoordinatesApi(StateFamily):
         super().__init__(backend, datacenter)
         self._places = places
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/coordinate/datacenters",
-                self._datacenters,
-                summary="List the WAN coordinates of the servers, by datacenter",
-                answer=list[DatacenterCoordinates],
-            ),
-            Route(
-                "GET",
-                "/v1/coordinate/nodes",
-                self._nodes,
-                query=(*READ, "segment"),
-                summary="List the network coordinates of all nodes",
-                answer=list[NodeCoordinates],
-            ),
-            Route(
-                "GET",
-                "/v1/coordinate/node/:node",
-                self._node,
-                query=(*READ, "segment"),
-                summary="Read the network coordinate of a node",
-                answer=list[NodeCoordinates],
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT", "/v1/coordinate/update", self._update, body=_UPDATE_FIELDS, summary="Update a node's coordinate"
-            ),
-        )
-
+    @route(
+        "GET /v1/coordinate/datacenters",
+        "List the WAN coordinates of the servers, by datacenter",
+        ANYBODY,
+        answer=list[DatacenterCoordinates],
+    )
     async def _datacenters(self, request: ApiRequest) -> ApiResponse:
         del request
         found: dict[str, list[NodeCoordinates]] = {}
@@ -93,16 +61,38 @@ class CoordinatesApi(StateFamily):
         ]
         return json_response(rows)
 
+    @route(
+        "GET /v1/coordinate/nodes",
+        "List the network coordinates of all nodes",
+        readable("node"),
+        query=(*READ, "segment"),
+        answer=list[NodeCoordinates],
+    )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListCoordinates())
         return await ready(self._rows_response(request, () if request.params.get("segment") else rows, result, _row))
 
+    @route(
+        "GET /v1/coordinate/node/:node",
+        "Read the network coordinate of a node",
+        by_agent("node", "read", ":node"),
+        query=(*READ, "segment"),
+        answer=list[NodeCoordinates],
+        others=(NOT_FOUND,),
+    )
     async def _node(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListCoordinates(request.capture("node", "Missing node name")))
         if not rows or request.params.get("segment"):
             return result.not_found("")
         return result.response([_row(row) for row in rows])
 
+    @route(
+        "PUT /v1/coordinate/update",
+        "Update a node's coordinate",
+        by_servers("node", "write"),
+        precheck=Precheck.named("node", "Node"),
+        body=_UPDATE_FIELDS,
+    )
     async def _update(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _UPDATE_FIELDS)
         row = NodeCoordinate(fields.text("Node"), _coordinate(fields.mapping("Coord")))

@@ -9,12 +9,14 @@ import msgspec
 
 from agent.api.common import answers
 from agent.api.common.answers import omit_empty
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import matcher
 from agent.api.common.shapes import check_shape, node_service_shape, node_shape, service_health_shape
 from agent.api.discovery.summaries import ServiceOverview, overview_shape, read_summary
 from agent.api.service_mesh.gateways import GATEWAY_ENTRIES, links_in
-from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, Route
+from agent.http.permission import by_agent, readable
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.slices import run_sliced
@@ -117,59 +119,36 @@ class InternalUiApi(StateFamily):
         super().__init__(backend, datacenter)
         self._default_allow = default_allow
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/internal/ui/nodes",
-                self._nodes,
-                query=(*READ, "filter"),
-                summary="List nodes with their services and checks",
-                answer=list[NodeOverview],
-            ),
-            Route(
-                "GET",
-                "/v1/internal/ui/node/:node",
-                self._node,
-                query=READ,
-                summary="Read a node with its services and checks",
-                answer=NodeOverview,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                "/v1/internal/ui/services",
-                self._services,
-                query=(*READ, "filter", "peer"),
-                summary="List services, each with a summary of its instances",
-                answer=list[ListedService],
-            ),
-            Route(
-                "GET",
-                "/v1/internal/ui/service-topology/:service",
-                self._topology,
-                query=(*READ, "kind"),
-                summary="Read the upstreams and downstreams of a service",
-                answer=Topology,
-            ),
-            Route(
-                "GET",
-                "/v1/internal/ui/catalog-overview",
-                self._overview,
-                query=READ,
-                summary="Count nodes, service instances and checks by health status",
-                answer=CatalogOverview,
-            ),
-        )
-
+    @route(
+        "GET /v1/internal/ui/nodes",
+        "List nodes with their services and checks",
+        readable("node"),
+        query=(*READ, "filter"),
+        answer=list[NodeOverview],
+    )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListNodeHealth(), _node_shape, "node-health")
 
+    @route(
+        "GET /v1/internal/ui/node/:node",
+        "Read a node with its services and checks",
+        readable("node"),
+        query=READ,
+        answer=NodeOverview,
+        others=(NOT_FOUND,),
+    )
     async def _node(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("node", "Missing node name")
         nodes, result = await self._read(request, ListNodeHealth(name))
         return result.response(_node_shape(nodes[0])) if nodes else ApiResponse(404, headers=result.headers)
 
+    @route(
+        "GET /v1/internal/ui/services",
+        "List services, each with a summary of its instances",
+        readable("service", "node"),
+        query=(*READ, "filter", "peer"),
+        answer=list[ListedService],
+    )
     async def _services(self, request: ApiRequest) -> ApiResponse:
         if peer := request.params.get("peer"):
             return await self._peer_services(request, peer)
@@ -202,12 +181,26 @@ class InternalUiApi(StateFamily):
         nodes = await self._backend(request).read(ListNodeHealth(), options)
         return await run_sliced(_matching(nodes.value, matcher(request, "service-health")))
 
+    @route(
+        "GET /v1/internal/ui/catalog-overview",
+        "Count nodes, service instances and checks by health status",
+        by_agent("operator", "read"),
+        query=READ,
+        answer=CatalogOverview,
+    )
     async def _overview(self, request: ApiRequest) -> ApiResponse:
         nodes, result = await self._read(request, ListNodeHealth())
         return result.response(await run_sliced(_counted(nodes)))
 
     # -- service topology
 
+    @route(
+        "GET /v1/internal/ui/service-topology/:service",
+        "Read the upstreams and downstreams of a service",
+        by_agent("service", "read", ":service"),
+        query=(*READ, "kind"),
+        answer=Topology,
+    )
     async def _topology(self, request: ApiRequest) -> ApiResponse:
         service = request.capture("service", "Missing service name")
         if not request.params.has("kind"):

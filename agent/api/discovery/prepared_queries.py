@@ -1,24 +1,16 @@
 """/v1/query: prepared queries, which are stored service lookups that run by ID or name."""
 
 import random
-from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import prepared_query_shape, service_health_shape
 from agent.definitions.fields import refuse_tenancy
-from agent.http.request import (
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    Route,
-    empty_response,
-    json_response,
-    require_applied,
-)
+from agent.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from agent.state.backend import Backend
 from agent.state.steps import carry_out, read_anywhere, with_captured
@@ -82,61 +74,19 @@ class PreparedQueriesApi(StateFamily):
         self._rng: random.Random = runtime.random_source("prepared-queries")
         self._node = node
 
-    def routes(self) -> Sequence[Route]:
-        rows = list[answers.PreparedQuery]
-        return (
-            Route("GET", "/v1/query", self._list, query=READ, summary="List prepared queries", answer=rows),
-            Route(
-                "POST",
-                "/v1/query",
-                self._create,
-                body=_FIELDS,
-                summary="Create a prepared query",
-                answer=answers.Created,
-            ),
-            Route(
-                "GET",
-                "/v1/query/:query",
-                self._get,
-                query=READ,
-                summary="Read a prepared query by ID",
-                answer=rows,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/import/query",
-                self._import,
-                body=_FIELDS,
-                summary="Create a prepared query with the ID that it has in another cluster",
-                answer=answers.Created,
-            ),
-            Route("PUT", "/v1/query/:query", self._update, body=_FIELDS, summary="Replace a prepared query"),
-            Route("DELETE", "/v1/query/:query", self._delete, summary="Delete a prepared query"),
-            Route(
-                "GET",
-                "/v1/query/:query/execute",
-                self._execute,
-                query=(*READ, "near", "connect", "limit"),
-                summary="Execute a prepared query by ID or name, and return the healthy instances",
-                answer=QueryResult,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                "/v1/query/:query/explain",
-                self._explain,
-                query=READ,
-                summary="Show the query that a name resolves to, with its template rendered",
-                answer=QueryExplained,
-                others=(NOT_FOUND,),
-            ),
-        )
-
+    @route("GET /v1/query", "List prepared queries", readable("query"), query=READ, answer=list[answers.PreparedQuery])
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListPreparedQueries())
         return result.response([prepared_query_shape(row) for row in rows])
 
+    @route(
+        "POST /v1/query",
+        "Create a prepared query",
+        by_servers("query", "write"),
+        precheck=Precheck.any_of("query", "session"),
+        body=_FIELDS,
+        answer=answers.Created,
+    )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         query = query_definition(request.json())
         if query.query_id:
@@ -145,6 +95,13 @@ class PreparedQueriesApi(StateFamily):
         await self._apply(request, PreparedQuerySet(query))
         return json_response({"ID": query.query_id})
 
+    @route(
+        "PUT /v1/import/query",
+        "Create a prepared query with the ID that it has in another cluster",
+        by_agent("query", "write", ALL),  # an ID takes precedence over every name
+        body=_FIELDS,
+        answer=answers.Created,
+    )
     async def _import(self, request: ApiRequest) -> ApiResponse:
         query = query_definition(request.json())
         if not is_query_id(query.query_id):
@@ -153,17 +110,33 @@ class PreparedQueriesApi(StateFamily):
         await self._apply(request, PreparedQuerySet(query))
         return json_response({"ID": query.query_id})
 
+    @route(
+        "GET /v1/query/:query",
+        "Read a prepared query by ID",
+        by_servers("query", "read"),
+        query=READ,
+        answer=list[answers.PreparedQuery],
+        others=(NOT_FOUND,),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         row, result = await self._read(request, GetPreparedQuery(_id(request)))
         if row is None:
             return result.not_found(_NOT_FOUND)
         return result.response([prepared_query_shape(row)])
 
+    @route(
+        "PUT /v1/query/:query",
+        "Replace a prepared query",
+        by_servers("query", "write"),
+        precheck=Precheck.any_of("query", "session"),
+        body=_FIELDS,
+    )
     async def _update(self, request: ApiRequest) -> ApiResponse:
         query = replace(query_definition(request.json() if request.body else None), query_id=_id(request, _LOOKUP))
         await self._apply(request, PreparedQuerySet(query, must_exist=True))
         return empty_response()
 
+    @route("DELETE /v1/query/:query", "Delete a prepared query", by_servers("query", "write"))
     async def _delete(self, request: ApiRequest) -> ApiResponse:
         require_applied(await self._backend(request).apply(PreparedQueryDelete(_id(request, _LOOKUP))))
         return empty_response()
@@ -179,6 +152,14 @@ class PreparedQueriesApi(StateFamily):
             early = text.startswith(("Invalid prepared query", "Cannot modify"))
             raise Refused(text if early else f"raft apply failed: {text}")
 
+    @route(
+        "GET /v1/query/:query/explain",
+        "Show the query that a name resolves to, with its template rendered",
+        by_handler("query", "read"),
+        query=READ,
+        answer=QueryExplained,
+        others=(NOT_FOUND,),
+    )
     async def _explain(self, request: ApiRequest) -> ApiResponse:
         row, result = await self._read(request, ResolvePreparedQuery(request.capture("query")))
         if row is None:
@@ -190,6 +171,14 @@ class PreparedQueriesApi(StateFamily):
         explained: QueryExplained = {"Query": prepared_query_shape(row), **result.repeated()}
         return result.response(explained)
 
+    @route(
+        "GET /v1/query/:query/execute",
+        "Execute a prepared query by ID or name, and return the healthy instances",
+        readable("service", "node"),
+        query=(*READ, "near", "connect", "limit"),
+        answer=QueryResult,
+        others=(NOT_FOUND,),
+    )
     async def _execute(self, request: ApiRequest) -> ApiResponse:
         options = replace(request.read_options(), min_index=0)  # execution never blocks
         meta, backend = ReadMeta(1), self._backend(request)

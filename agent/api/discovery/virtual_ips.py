@@ -1,11 +1,12 @@
 """/v1/internal/service-virtual-ip: manually assigned virtual IPs of a service."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.http.body_types import Schema
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response, require_applied
+from agent.http.permission import Precheck, by_servers
+from agent.http.request import ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from mesh.model.command import VirtualIpsAssign
 from mesh.model.destinations import split_label
@@ -45,19 +46,15 @@ class Assigned(TypedDict):
 class VirtualIpsApi(StateFamily):
     """The endpoint that assigns external virtual IPs, such as Kubernetes ClusterIPs, to a service."""
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/internal/service-virtual-ip",
-                self._assign,
-                body=(),
-                body_schema=_schema,
-                summary="Assign additional virtual IPs to a service",
-                answer=Assigned,
-            ),
-        )
-
+    @route(
+        "PUT /v1/internal/service-virtual-ip",
+        "Assign additional virtual IPs to a service",
+        by_servers("mesh", "write"),
+        precheck=Precheck.unnamed("mesh"),
+        body=(),
+        body_schema=_schema,
+        answer=Assigned,
+    )
     async def _assign(self, request: ApiRequest) -> ApiResponse:
         """Assign the addresses. `UnassignedFrom` is best effort: it comes from a read just before the write."""
         fields = Fields(request.json(), _FIELDS)

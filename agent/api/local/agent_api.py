@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol, TypedDict
 
 from agent.api.common import answers
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filtered
 from agent.api.common.shapes import JsonObject, coordinate_shape
@@ -14,7 +15,8 @@ from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
 from agent.api.local.host_facts import HostFacts, host_facts
 from agent.config import AgentConfig
-from agent.http.request import FILTERED_HEADER, Answer, ApiRequest, ApiResponse, Route, empty_response, json_response
+from agent.http.permission import AGENT, ANYBODY, by_agent, by_handler
+from agent.http.request import FILTERED_HEADER, Answer, ApiRequest, ApiResponse, empty_response, json_response
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
@@ -22,7 +24,7 @@ from agent.telemetry.metrics import MetricsForm
 from agent.telemetry.openmetrics import CONTENT_TYPE, OPENMETRICS, Example, as_openmetrics
 from mesh.acl.rights import Rights
 from mesh.coordinate import Coordinate
-from mesh.errors import InvalidRequest, Refused
+from mesh.errors import Code, InvalidRequest, Refused
 from mesh.gossip.members import Member
 from mesh.model.catalog import Node
 
@@ -148,7 +150,7 @@ def member_shape(member: Member) -> GossipMember:
     }
 
 
-class AgentApi:
+class AgentApi(Endpoints):
     """The endpoints about the agent itself. They are local, so they work without servers or a leader."""
 
     def __init__(
@@ -190,67 +192,14 @@ class AgentApi:
         self._request_leave = request_leave
         self._reload_configuration = reload
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/self",
-                self._self,
-                summary="Read the agent's configuration, gossip membership and statistics",
-                answer=AgentSelf,
-            ),
-            Route("GET", "/v1/agent/version", self._version, summary="Read the agent's version", answer=AgentVersion),
-            Route(
-                "GET",
-                "/v1/agent/host",
-                self._host,
-                summary="Read the host's memory, CPU and disk information",
-                answer=HostFacts,
-            ),
-            Route(
-                "GET",
-                "/v1/agent/metrics",
-                self._show_metrics,
-                query=("format",),
-                summary="Read the metrics of the last complete 10 s interval",
-                answer=MetricsForm,
-                headers=("X-Consul-Reason",),
-                others=(
-                    Answer(content_type=_PROMETHEUS_TYPE, when="With `format=prometheus`; empty if Prometheus is off"),
-                    Answer(content_type=CONTENT_TYPE, when="OpenMetrics, if the Accept header asks for it"),
-                ),
-            ),
-            Route(
-                "GET",
-                "/v1/agent/members",
-                self._members,
-                query=("wan", "segment", "filter"),
-                headers=(FILTERED_HEADER,),
-                summary="List the members of the gossip pool",
-                answer=list[GossipMember],
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/join/:address",
-                self._join,
-                query=("wan",),
-                summary="Join a cluster through the agent at an address",
-            ),
-            Route("PUT", "/v1/agent/leave", self._leave, summary="Leave the cluster gracefully and stop the agent"),
-            Route(
-                "PUT", "/v1/agent/reload", self._reload, headers=(WARNING,), summary="Reload the agent's configuration"
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/force-leave/:node",
-                self._force_leave,
-                query=("wan", "prune"),
-                summary="Force a failed member into the `left` state",
-            ),
-        )
-
     # -- agent information
 
+    @route(
+        "GET /v1/agent/self",
+        "Read the agent's configuration, gossip membership and statistics",
+        by_agent("agent", "read", AGENT),
+        answer=AgentSelf,
+    )
     async def _self(self, request: ApiRequest) -> ApiResponse:
         config = self._config
         shape: AgentSelf = {
@@ -320,14 +269,33 @@ class AgentApi:
             own[section] = own.get(section, {}) | dict(values)
         return {section: dict(sorted(own[section].items())) for section in sorted(own)}
 
+    @route("GET /v1/agent/version", "Read the agent's version", ANYBODY, answer=AgentVersion)
     async def _version(self, request: ApiRequest) -> ApiResponse:
         human = f"{CONSUL_API_VERSION}+mesh.{VERSION.replace('+', '.')}"  # clients parse it as a semantic version
         shape: AgentVersion = {"SHA": "", "BuildDate": _BUILD_DATE, "HumanVersion": human, "FIPS": ""}
         return json_response(shape)
 
+    @route(
+        "GET /v1/agent/host",
+        "Read the host's memory, CPU and disk information",
+        by_agent("operator", "read"),
+        answer=HostFacts,
+    )
     async def _host(self, request: ApiRequest) -> ApiResponse:
         return json_response(await host_facts(self._config.data_dir or "/", now_s=self._runtime.unix_time_s()))
 
+    @route(
+        "GET /v1/agent/metrics",
+        "Read the metrics of the last complete 10 s interval",
+        by_agent("agent", "read", AGENT),
+        query=("format",),
+        answer=MetricsForm,
+        headers=("X-Consul-Reason",),
+        others=(
+            Answer(content_type=_PROMETHEUS_TYPE, when="With `format=prometheus`; empty if Prometheus is off"),
+            Answer(content_type=CONTENT_TYPE, when="OpenMetrics, if the Accept header asks for it"),
+        ),
+    )
     async def _show_metrics(self, request: ApiRequest) -> ApiResponse:
         if request.params.get("format") != "prometheus":
             return json_response(self._metrics.json_form())
@@ -338,6 +306,14 @@ class AgentApi:
 
     # -- members
 
+    @route(
+        "GET /v1/agent/members",
+        "List the members of the gossip pool",
+        by_handler("node", "read", "less"),
+        query=("wan", "segment", "filter"),
+        headers=(FILTERED_HEADER,),
+        answer=list[GossipMember],
+    )
     async def _members(self, request: ApiRequest) -> ApiResponse:
         if request.params.get("segment") not in ("", "_all"):
             if request.params.get("wan"):
@@ -350,6 +326,12 @@ class AgentApi:
         headers = filtered_header(request, is_filtered=len(rows) < len(members))
         return json_response(filtered(request, rows, "member"), headers=headers)
 
+    @route(
+        "PUT /v1/agent/join/:address",
+        "Join a cluster through the agent at an address",
+        by_agent("agent", "write", AGENT),
+        query=("wan",),
+    )
     async def _join(self, request: ApiRequest) -> ApiResponse:
         gossip = self._pool(request)
         if gossip is None:
@@ -357,15 +339,28 @@ class AgentApi:
         await gossip.join([request.capture("address", "Missing address to join")])
         return empty_response()
 
+    @route("PUT /v1/agent/leave", "Leave the cluster gracefully and stop the agent", by_agent("agent", "write", AGENT))
     async def _leave(self, request: ApiRequest) -> ApiResponse:
         await self._request_leave()
         return empty_response()
 
+    @route(
+        "PUT /v1/agent/reload",
+        "Reload the agent's configuration",
+        by_agent("agent", "write", AGENT),
+        headers=(WARNING,),
+    )
     async def _reload(self, request: ApiRequest) -> ApiResponse:
         del request
         notice = await self._reload_configuration()
         return ApiResponse(headers=warning_headers("reload", [notice] if notice else ()))
 
+    @route(
+        "PUT /v1/agent/force-leave/:node",
+        "Force a failed member into the `left` state",
+        by_agent("operator", "write"),
+        query=("wan", "prune"),
+    )
     async def _force_leave(self, request: ApiRequest) -> ApiResponse:
         gossip = self._pool(request)
         if gossip is None:
@@ -373,7 +368,7 @@ class AgentApi:
         name = request.capture("node", "Missing node name")
         is_known = await gossip.force_leave(name, prune=request.params.flag("prune"))
         if not (is_known or (gossip is self._wan and await self._remove_forgotten(request.token, name, gossip))):
-            raise Refused(f"agent: No node found with name '{name}'")
+            raise Refused(f"agent: No node found with name '{name}'", code=Code.NODE_NOT_FOUND)
         return empty_response()
 
     async def _remove_forgotten(self, token: str, server: str, wan: Gossip) -> bool:

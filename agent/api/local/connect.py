@@ -1,18 +1,20 @@
 """/v1/agent/connect: CA roots, leaf certificates and authorization for applications that handle mTLS themselves."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import NotRequired, Protocol, TypedDict
 
 import trio
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import ca_roots_shape, rfc3339
 from agent.api.local.caller_cluster import origin_of
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.ca.declarations import Declaration, declaration_of
 from agent.ca.leaves import Leaf
-from agent.http.request import READ, ApiRequest, ApiResponse, Route, index_header, json_response
+from agent.http.permission import ANYBODY, Precheck, by_agent, by_handler
+from agent.http.request import READ, ApiRequest, ApiResponse, index_header, json_response
 from agent.parsing.strict_json import Fields
 from agent.sidecars.connection_policies import ConnectionPolicies
 from agent.state.backend import Backend
@@ -94,39 +96,25 @@ class AgentConnectApi(StateFamily):
         self._rng = runtime.random_source("agent-connect")
         self._default_allow = default_allow
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/connect/ca/roots",
-                self._roots,
-                query=READ,
-                summary="List the trusted CA root certificates",
-                answer=answers.CaRoots,
-            ),
-            Route(
-                "GET",
-                "/v1/agent/connect/ca/leaf/:service",
-                self._leaf,
-                query=("index", "wait", "namespace"),
-                summary="Get a service's leaf certificate and private key; use `index` to wait for its renewal",
-                answer=LeafCertificate,
-            ),
-            Route(
-                "POST",
-                "/v1/agent/connect/authorize",
-                self._authorize,
-                body=_AUTHORIZE,
-                summary="Check whether a client certificate may connect to a service",
-                answer=Authorization,
-            ),
-        )
-
+    @route(
+        "GET /v1/agent/connect/ca/roots",
+        "List the trusted CA root certificates",
+        ANYBODY,
+        query=READ,
+        answer=answers.CaRoots,
+    )
     async def _roots(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         roots, result = await self._read(request, GetCaRoots())
         return result.response(ca_roots_shape(roots))
 
+    @route(
+        "GET /v1/agent/connect/ca/leaf/:service",
+        "Get a service's leaf certificate and private key; use `index` to wait for its renewal",
+        by_agent("service", "write", ":service"),
+        query=("index", "wait", "namespace"),
+        answer=LeafCertificate,
+    )
     async def _leaf(self, request: ApiRequest) -> ApiResponse:
         """Return a leaf certificate. With `index`, block until a newer one is issued."""
         request.check_datacenter(self._datacenter)
@@ -174,6 +162,14 @@ class AgentConnectApi(StateFamily):
         require_namespace(request.rights, ServiceRef(service, namespace, service_account=account))
         return Declaration(namespace, account, request.token)
 
+    @route(
+        "POST /v1/agent/connect/authorize",
+        "Check whether a client certificate may connect to a service",
+        by_handler("service", "write"),
+        precheck=Precheck.named("service", "Target"),
+        body=_AUTHORIZE,
+        answer=Authorization,
+    )
     async def _authorize(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _AUTHORIZE)
         target, uri = fields.text("Target"), fields.text("ClientCertURI")

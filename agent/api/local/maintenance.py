@@ -1,8 +1,10 @@
 """Maintenance mode for a node or service, implemented as a critical health check."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
-from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, empty_response
+from agent.api.common.endpoints import Endpoints, route
+from agent.http.permission import AGENT, by_agent, by_handler
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response
 from agent.services.local_state import LocalState, unknown_service
 from mesh.errors import InvalidRequest
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
@@ -10,7 +12,7 @@ from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, Ch
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 
 
-class AgentMaintenanceApi:
+class AgentMaintenanceApi(Endpoints):
     """The maintenance endpoints. The check is persisted, so maintenance mode survives a restart."""
 
     def __init__(
@@ -29,30 +31,24 @@ class AgentMaintenanceApi:
         self._written = written
         self._callers_gone = callers_gone
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/agent/maintenance",
-                self._of_node,
-                query=("enable", "reason", "drain"),
-                summary="Enable or disable maintenance mode for this node",
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/service/maintenance/:id",
-                self._of_service,
-                query=("enable", "reason", "drain"),
-                summary="Enable or disable maintenance mode for a local service",
-                others=(NOT_FOUND,),
-            ),
-        )
-
+    @route(
+        "PUT /v1/agent/maintenance",
+        "Enable or disable maintenance mode for this node",
+        by_agent("node", "write", AGENT),
+        query=("enable", "reason", "drain"),
+    )
     async def _of_node(self, request: ApiRequest) -> ApiResponse:
         answer = await self._switch(request, NODE_MAINTENANCE_ID, "node")
         await self._drain(request, "")
         return answer
 
+    @route(
+        "PUT /v1/agent/service/maintenance/:id",
+        "Enable or disable maintenance mode for a local service",
+        by_handler("service", "write"),
+        query=("enable", "reason", "drain"),
+        others=(NOT_FOUND,),
+    )
     async def _of_service(self, request: ApiRequest) -> ApiResponse:
         asked = request.capture("id", "Missing service ID")
         _enable(request)  # validate `enable` before the service ID, as Consul does

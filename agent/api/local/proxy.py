@@ -4,9 +4,11 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Literal, Never, Protocol, TypedDict
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.local import endpoint_shapes
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
-from agent.http.request import NOT_FOUND, Answer, ApiRequest, ApiResponse, Route, json_response, text_response
+from agent.http.permission import AGENT, by_agent
+from agent.http.request import NOT_FOUND, Answer, ApiRequest, ApiResponse, json_response, text_response
 from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
 from mesh.errors import Unreachable
@@ -67,7 +69,7 @@ class Views(Protocol):
     async def end_tap(self, key: str) -> None: ...
 
 
-class AgentProxyApi:
+class AgentProxyApi(Endpoints):
     """The proxy inspection endpoints. They are local, so they work without servers or a leader."""
 
     def __init__(
@@ -89,31 +91,14 @@ class AgentProxyApi:
         self._runtime = runtime
         self._datacenter = datacenter
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/proxy/config",
-                self._config,
-                query=("service",),
-                summary="Read the proxy workers' configuration, optionally for one service or sidecar",
-                answer=HeldConfiguration,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                "/v1/agent/proxy/tap",
-                self._tap,
-                query=QUERY,
-                summary="Stream the requests of this agent's sidecars as they complete",
-                answer=Never,
-                others=(
-                    NOT_FOUND,
-                    Answer(200, TapRecord, "One JSON line per request", NDJSON_TYPE),
-                ),
-            ),
-        )
-
+    @route(
+        "GET /v1/agent/proxy/config",
+        "Read the proxy workers' configuration, optionally for one service or sidecar",
+        by_agent("agent", "read", AGENT),
+        query=("service",),
+        answer=HeldConfiguration,
+        others=(NOT_FOUND,),
+    )
     async def _config(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         service = request.params.get("service")
@@ -153,6 +138,17 @@ class AgentProxyApi:
                 "Approximations": status.approximations,
             }
 
+    @route(
+        "GET /v1/agent/proxy/tap",
+        "Stream the requests of this agent's sidecars as they complete",
+        by_agent("agent", "write", AGENT),  # exposes other callers' requests
+        query=QUERY,
+        answer=Never,
+        others=(
+            NOT_FOUND,
+            Answer(200, TapRecord, "One JSON line per request", NDJSON_TYPE),
+        ),
+    )
     async def _tap(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         wanted = tap_filter(request)

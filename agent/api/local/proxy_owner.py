@@ -1,12 +1,13 @@
 """/v1/agent/proxy/owner: moves a proxy between the workers and an external process. Not in Consul."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
 import trio
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.host.host import Host
-from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import Precheck, by_handler
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
 from mesh.model.owners import OWNERS
@@ -21,25 +22,21 @@ class OwnerSet(TypedDict):
     Changed: bool
 
 
-class ProxyOwnerApi:
+class ProxyOwnerApi(Endpoints):
     """The endpoint behind `mesh connect envoy`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/agent/proxy/owner/:id",
-                self._assign,
-                body=_FIELDS,
-                summary="Take a sidecar or gateway over from the workers, or give it back",
-                answer=OwnerSet,
-                others=(NOT_FOUND,),
-            ),
-        )
-
+    @route(
+        "PUT /v1/agent/proxy/owner/:id",
+        "Take a sidecar or gateway over from the workers, or give it back",
+        by_handler("service", "write"),
+        precheck=Precheck.any_of("service"),
+        body=_FIELDS,
+        answer=OwnerSet,
+        others=(NOT_FOUND,),
+    )
     async def _assign(self, request: ApiRequest) -> ApiResponse:
         """Set the owner, and respond once the former owner has been told to close the proxy's ports."""
         owner = Fields(request.json(), _FIELDS, snake=False).text("Owner")

@@ -1,10 +1,11 @@
 """/v1/agent/proxy/status: the readiness of this agent's sidecars and gateways. Not in Consul."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.host.host import Host
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import AGENT, by_agent
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from mesh.gateways.reports import CHECK_NAME
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.owners import Owner
@@ -21,23 +22,18 @@ class ProxyStatus(TypedDict):
     Problems: list[str]
 
 
-class ProxyStatusApi:
+class ProxyStatusApi(Endpoints):
     """The endpoint for orchestrators. It reads only the agent's memory, so it may be polled often."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/proxy/status",
-                self._list,
-                summary="List this agent's sidecars and gateways, and whether each is served",
-                answer=list[ProxyStatus],
-            ),
-        )
-
+    @route(
+        "GET /v1/agent/proxy/status",
+        "List this agent's sidecars and gateways, and whether each is served",
+        by_agent("agent", "read", AGENT),
+        answer=list[ProxyStatus],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         problems: dict[str, list[str]] = {}
         for problem in self._host.proxy_problems():

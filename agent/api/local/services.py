@@ -1,7 +1,7 @@
 """/v1/agent/service and /v1/agent/check: the services and checks registered with this agent, not the catalog."""
 
 import hashlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from typing import Protocol, cast, get_args
 
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from agent.acl.own_tokens import RECOVERY_ACCESSOR
 from agent.api.common import answers
 from agent.api.common.answers import omit_empty
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filtered_map
 from agent.api.common.shapes import (
@@ -27,13 +28,13 @@ from agent.api.common.warnings import WARNING, warning_headers
 from agent.checks.runner import CheckRunner
 from agent.definitions import CHECK_FIELDS, SERVICE_FIELDS, check_definition, service_definition
 from agent.gateways.tokens import GatewayTokens
+from agent.http.permission import Precheck, by_agent, by_handler
 from agent.http.request import (
     FILTERED_HEADER,
     NOT_FOUND,
     Answer,
     ApiRequest,
     ApiResponse,
-    Route,
     empty_response,
     json_response,
     text_response,
@@ -107,7 +108,7 @@ def _health_answers(shape: object) -> tuple[Answer, ...]:
     return tuple(Answer(status, one, text) for status, text in when.items() for one in (shape, None))
 
 
-class AgentServicesApi:
+class AgentServicesApi(Endpoints):
     """The endpoints that read and write the agent's local services and checks.
 
     A write responds only after the change is on disk and, if a server is reachable, in the catalog. Clients rely on
@@ -138,132 +139,19 @@ class AgentServicesApi:
         self._datacenter = datacenter
         self._rng = runtime.random_source("agent-api")
 
-    def routes(self) -> Sequence[Route]:
-        return (*self._service_routes(), *self._check_routes())
-
-    def _service_routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/services",
-                self._list_services,
-                query=("filter",),
-                headers=(FILTERED_HEADER,),
-                summary="List this agent's services, keyed by ID",
-                answer=dict[str, answers.AgentService],
-            ),
-            Route(
-                "GET",
-                "/v1/agent/service/:id",
-                self._service,
-                query=("hash", "wait"),
-                summary="Read a local service",
-                answer=answers.AgentService,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/service/register",
-                self._register_service,
-                query=(_REPLACE_CHECKS,),
-                body=SERVICE_FIELDS,
-                summary="Register a service, with its checks and its sidecar",
-                headers=(WARNING,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/service/deregister/:id",
-                self._deregister_service,
-                summary="Deregister a service and its checks",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                "/v1/agent/health/service/id/:id",
-                self._health_by_id,
-                query=("format",),
-                summary="Get a local service instance's health as an HTTP status, for load balancers",
-                answer=answers.AgentServiceHealth,
-                others=_health_answers(answers.AgentServiceHealth),
-                headers=("X-Consul-Reason",),
-            ),
-            Route(
-                "GET",
-                "/v1/agent/health/service/name/:name",
-                self._health_by_name,
-                query=("format",),
-                summary="Get the worst health of a service's local instances as an HTTP status",
-                answer=list[answers.AgentServiceHealth],
-                others=_health_answers(list[answers.AgentServiceHealth]),
-                headers=("X-Consul-Reason",),
-            ),
-        )
-
-    def _check_routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/checks",
-                self._list_checks,
-                query=("filter",),
-                headers=(FILTERED_HEADER,),
-                summary="List this agent's checks, keyed by ID",
-                answer=dict[str, answers.HealthCheck],
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/check/register",
-                self._register_check,
-                body=CHECK_FIELDS,
-                summary="Register a node check or a service check",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/check/deregister/:id",
-                self._deregister_check,
-                summary="Deregister a check",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/check/pass/:id",
-                self._pass,
-                query=("note",),
-                summary="Mark a TTL check as passing",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/check/warn/:id",
-                self._warn,
-                query=("note",),
-                summary="Mark a TTL check as warning",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/check/fail/:id",
-                self._fail,
-                query=("note",),
-                summary="Mark a TTL check as critical",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/check/update/:id",
-                self._update,
-                body=_UPDATE,
-                summary="Set the status and output of a TTL check",
-                others=(NOT_FOUND,),
-            ),
-        )
-
     # -- reads
 
     def _shape(self, service: Service) -> answers.AgentService:
         return agent_service_shape(self._defaults.with_defaults(service), self._datacenter)
 
+    @route(
+        "GET /v1/agent/services",
+        "List this agent's services, keyed by ID",
+        by_handler("service", "read", "less"),
+        query=("filter",),
+        headers=(FILTERED_HEADER,),
+        answer=dict[str, answers.AgentService],
+    )
     async def _list_services(self, request: ApiRequest) -> ApiResponse:
         rights = request.rights
         services = {
@@ -277,6 +165,14 @@ class AgentServicesApi:
         headers = filtered_header(request, is_filtered=len(services) < len(self._state.services()))
         return json_response({key: shape for key, shape in services.items() if key in wanted}, headers=headers)
 
+    @route(
+        "GET /v1/agent/checks",
+        "List this agent's checks, keyed by ID",
+        by_handler("service", "read", "less"),
+        query=("filter",),
+        headers=(FILTERED_HEADER,),
+        answer=dict[str, answers.HealthCheck],
+    )
     async def _list_checks(self, request: ApiRequest) -> ApiResponse:
         checks = {
             check.check_id: check_shape(replace(check, exposed_port=self._checks.exposed_port(check.check_id)))
@@ -286,6 +182,14 @@ class AgentServicesApi:
         headers = filtered_header(request, is_filtered=len(checks) < len(self._state.checks()))
         return json_response(filtered_map(request, checks, "check"), headers=headers)
 
+    @route(
+        "GET /v1/agent/service/:id",
+        "Read a local service",
+        by_handler("service", "read"),
+        query=("hash", "wait"),
+        answer=answers.AgentService,
+        others=(NOT_FOUND,),
+    )
     async def _service(self, request: ApiRequest) -> ApiResponse:
         """Return a local service. With `hash`, block until its content hash differs."""
         service_id = request.captures["id"]
@@ -319,6 +223,15 @@ class AgentServicesApi:
 
     # -- writes
 
+    @route(
+        "PUT /v1/agent/service/register",
+        "Register a service, with its checks and its sidecar",
+        by_handler("service", "write"),
+        precheck=Precheck.named("service", "Name"),
+        query=(_REPLACE_CHECKS,),
+        body=SERVICE_FIELDS,
+        headers=(WARNING,),
+    )
     async def _register_service(self, request: ApiRequest) -> ApiResponse:
         with collected(lenient=False) as notices:
             definition, params = service_definition(request.json()), request.params
@@ -347,6 +260,12 @@ class AgentServicesApi:
             raise unknown_check(check_id)
         self._state.tenants.require_service(check.service_id, rights)
 
+    @route(
+        "PUT /v1/agent/service/deregister/:id",
+        "Deregister a service and its checks",
+        by_handler("service", "write"),
+        others=(NOT_FOUND,),
+    )
     async def _deregister_service(self, request: ApiRequest) -> ApiResponse:
         service = self._state.service(request.captures["id"])
         if service is None:  # fail immediately: another caller may be registering it
@@ -360,6 +279,14 @@ class AgentServicesApi:
             await self._gateway_tokens.delete(own)
         return empty_response()
 
+    @route(
+        "PUT /v1/agent/check/register",
+        "Register a node check or a service check",
+        by_handler("service", "write"),
+        precheck=Precheck.any_of("service", "node"),
+        body=CHECK_FIELDS,
+        others=(NOT_FOUND,),
+    )
     async def _register_check(self, request: ApiRequest) -> ApiResponse:
         definition = check_definition(request.json())
         self._state.tenants.require_service(definition.service_id, request.rights)
@@ -367,18 +294,42 @@ class AgentServicesApi:
         await self._written()
         return empty_response()
 
+    @route(
+        "PUT /v1/agent/check/deregister/:id", "Deregister a check", by_handler("service", "write"), others=(NOT_FOUND,)
+    )
     async def _deregister_check(self, request: ApiRequest) -> ApiResponse:
         self._require_check(request.rights, request.captures["id"])
         await self._state.remove_check(request.captures["id"])
         await self._written()
         return empty_response()
 
+    @route(
+        "PUT /v1/agent/check/pass/:id",
+        "Mark a TTL check as passing",
+        by_handler("service", "write"),
+        query=("note",),
+        others=(NOT_FOUND,),
+    )
     async def _pass(self, request: ApiRequest) -> ApiResponse:
         return await self._heartbeat(request, "passing")
 
+    @route(
+        "PUT /v1/agent/check/warn/:id",
+        "Mark a TTL check as warning",
+        by_handler("service", "write"),
+        query=("note",),
+        others=(NOT_FOUND,),
+    )
     async def _warn(self, request: ApiRequest) -> ApiResponse:
         return await self._heartbeat(request, "warning")
 
+    @route(
+        "PUT /v1/agent/check/fail/:id",
+        "Mark a TTL check as critical",
+        by_handler("service", "write"),
+        query=("note",),
+        others=(NOT_FOUND,),
+    )
     async def _fail(self, request: ApiRequest) -> ApiResponse:
         return await self._heartbeat(request, "critical")
 
@@ -391,6 +342,14 @@ class AgentServicesApi:
         await self._written()
         return empty_response()
 
+    @route(
+        "PUT /v1/agent/check/update/:id",
+        "Set the status and output of a TTL check",
+        by_handler("service", "write"),
+        precheck=Precheck.any_of("service", "node"),
+        body=_UPDATE,
+        others=(NOT_FOUND,),
+    )
     async def _update(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _UPDATE, snake=False)
         status = fields.text("Status")
@@ -400,6 +359,15 @@ class AgentServicesApi:
 
     # -- health as a status code, for load balancers
 
+    @route(
+        "GET /v1/agent/health/service/id/:id",
+        "Get a local service instance's health as an HTTP status, for load balancers",
+        by_handler("service", "read"),
+        query=("format",),
+        answer=answers.AgentServiceHealth,
+        others=_health_answers(answers.AgentServiceHealth),
+        headers=("X-Consul-Reason",),
+    )
     async def _health_by_id(self, request: ApiRequest) -> ApiResponse:
         service_id = request.capture("id", "Missing serviceID")
         service = self._state.service(service_id)
@@ -410,6 +378,15 @@ class AgentServicesApi:
         status, shape = self._health(service, request.rights)
         return _verdict(request, _HEALTH_CODES[status], status, shape)
 
+    @route(
+        "GET /v1/agent/health/service/name/:name",
+        "Get the worst health of a service's local instances as an HTTP status",
+        by_agent("service", "read", ":name"),
+        query=("format",),
+        answer=list[answers.AgentServiceHealth],
+        others=_health_answers(list[answers.AgentServiceHealth]),
+        headers=("X-Consul-Reason",),
+    )
     async def _health_by_name(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Missing service Name")
         found = [self._health(service, request.rights) for service in self._state.services() if service.service == name]

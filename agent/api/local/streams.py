@@ -1,13 +1,14 @@
 """/v1/agent/monitor and /v1/agent/metrics/stream: streams of the agent's log and metrics."""
 
-from collections.abc import Sequence
 from functools import partial
 from typing import Never, Protocol
 
 import msgspec
 import trio
 
-from agent.http.request import JSON_TYPE, Answer, ApiRequest, ApiResponse, Route, Send
+from agent.api.common.endpoints import Endpoints, route
+from agent.http.permission import AGENT, by_agent
+from agent.http.request import JSON_TYPE, Answer, ApiRequest, ApiResponse, Send
 from agent.logs.lines import log_level, tapped_log
 from agent.system.runtime import Runtime
 from agent.telemetry.metrics import INTERVAL_S, MetricsForm
@@ -23,33 +24,21 @@ class MetricsView(Protocol):
     def json_form(self) -> MetricsForm: ...
 
 
-class AgentStreamsApi:
+class AgentStreamsApi(Endpoints):
     """The log and metrics streams. They are local, so they work without servers or a leader."""
 
     def __init__(self, metrics: MetricsView, runtime: Runtime) -> None:
         self._metrics = metrics
         self._runtime = runtime
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/monitor",
-                self._monitor,
-                query=("loglevel", "logjson"),
-                summary="Stream the agent's log",
-                others=(Answer(),),
-                answer=Never,
-            ),
-            Route(
-                "GET",
-                "/v1/agent/metrics/stream",
-                self._stream_metrics,
-                summary="Stream the metrics: one JSON line per 10 s interval",
-                answer=MetricsForm,
-            ),
-        )
-
+    @route(
+        "GET /v1/agent/monitor",
+        "Stream the agent's log",
+        by_agent("agent", "read", AGENT),
+        query=("loglevel", "logjson"),
+        others=(Answer(),),
+        answer=Never,
+    )
     async def _monitor(self, request: ApiRequest) -> ApiResponse:
         name = request.params.get("loglevel") or "INFO"
         level = log_level(name)
@@ -57,6 +46,12 @@ class AgentStreamsApi:
             raise InvalidRequest(f"Unknown log level: {name}")
         return ApiResponse(stream=partial(_send_log, level, as_json=request.params.has("logjson")))
 
+    @route(
+        "GET /v1/agent/metrics/stream",
+        "Stream the metrics: one JSON line per 10 s interval",
+        by_agent("agent", "read", AGENT),
+        answer=MetricsForm,
+    )
     async def _stream_metrics(self, request: ApiRequest) -> ApiResponse:
         del request
         return ApiResponse(content_type=JSON_TYPE, stream=self._send_metrics)

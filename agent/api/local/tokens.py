@@ -1,10 +1,12 @@
 """/v1/agent/token and /v1/internal/acl/authorize: the agent's own ACL tokens, and permission queries."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import NotRequired, TypedDict, cast, get_args
 
 from agent.acl.own_tokens import TOKEN_KINDS, OwnTokens, TokenKind
-from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, Route, empty_response, json_response
+from agent.api.common.endpoints import Endpoints, route
+from agent.http.permission import AGENT, Permission, by_agent
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response, json_response
 from agent.parsing.strict_json import Fields
 from mesh.acl.rights import RESOURCES, Access
 from mesh.errors import AclDisabled, InvalidRequest, NotFound, Refused
@@ -29,7 +31,7 @@ class Question(TypedDict):
     Allow: bool
 
 
-class AgentTokensApi:
+class AgentTokensApi(Endpoints):
     """The endpoints that set this agent's tokens and check a caller's permissions."""
 
     def __init__(self, tokens: OwnTokens, mode: Callable[[], Mode]) -> None:
@@ -37,30 +39,17 @@ class AgentTokensApi:
         self._tokens = tokens
         self._mode = mode
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/agent/token/:type",
-                self._set,
-                body=("Token",),
-                summary="Set one of the agent's own ACL tokens",
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "POST",
-                "/v1/internal/acl/authorize",
-                self._authorize,
-                body=(),
-                summary="Check whether the caller has each permission listed in the body",
-                answer=list[Question],
-            ),
-        )
-
     def _require_acls(self) -> None:
         if self._mode() == "off":
             raise AclDisabled
 
+    @route(
+        "PUT /v1/agent/token/:type",
+        "Set one of the agent's own ACL tokens",
+        by_agent("agent", "write", AGENT),
+        body=("Token",),
+        others=(NOT_FOUND,),
+    )
     async def _set(self, request: ApiRequest) -> ApiResponse:
         self._require_acls()
         given = request.capture("type")
@@ -79,6 +68,13 @@ class AgentTokensApi:
             ) from None
         return empty_response()
 
+    @route(
+        "POST /v1/internal/acl/authorize",
+        "Check whether the caller has each permission listed in the body",
+        Permission(where="handler"),  # reports only the caller's permissions
+        body=(),
+        answer=list[Question],
+    )
     def _authorize(self, request: ApiRequest) -> ApiResponse:
         # Not async: the mode must be read together with `request.rights`, which allow everything while ACLs are off.
         self._require_acls()

@@ -1,9 +1,10 @@
 """Endpoints that list and replace this agent's proxy worker processes. Not in Consul."""
 
-from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.api.common.endpoints import Endpoints, route
+from agent.http.permission import AGENT, by_agent
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.workers.groups import HostWorkers
 
 
@@ -21,30 +22,18 @@ class WorkersReplaced(TypedDict):
     Replaced: int
 
 
-class AgentWorkersApi:
+class AgentWorkersApi(Endpoints):
     """The proxy worker endpoints. They are local, so they work without servers or a leader."""
 
     def __init__(self, workers: HostWorkers) -> None:
         self._workers = workers
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/proxy/workers",
-                self._list,
-                summary="List this agent's proxy worker processes",
-                answer=list[ProxyWorker],
-            ),
-            Route(
-                "PUT",
-                "/v1/agent/proxy/replace-workers",
-                self._replace,
-                summary="Replace each proxy worker with a new process, without dropping connections",
-                answer=WorkersReplaced,
-            ),
-        )
-
+    @route(
+        "GET /v1/agent/proxy/workers",
+        "List this agent's proxy worker processes",
+        by_agent("agent", "read", AGENT),
+        answer=list[ProxyWorker],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows: list[ProxyWorker] = []
         for gateway, worker in self._workers.by_gateway():
@@ -53,6 +42,12 @@ class AgentWorkersApi:
                 rows[-1]["Gateway"] = gateway
         return json_response(rows)
 
+    @route(
+        "PUT /v1/agent/proxy/replace-workers",
+        "Replace each proxy worker with a new process, without dropping connections",
+        by_agent("agent", "write", AGENT),
+        answer=WorkersReplaced,
+    )
     async def _replace(self, request: ApiRequest) -> ApiResponse:
         """Replace the workers and respond once the new ones are serving. The old ones may still be draining."""
         shape: WorkersReplaced = {"Replaced": await self._workers.replace_workers()}

@@ -13,13 +13,12 @@ from agent.rpc.calls import Principal
 from agent.state.guard import Judge
 from agent.system.runtime import Runtime
 from mesh.acl.secrets import HIDDEN
-from mesh.errors import ConfigError
+from mesh.errors import CODE_HEADER, Code, ConfigError
 from mesh.http.head import RequestHead
 
 _DONE = 200
 _SECRET_CHARS_MIN = 32  # shorter secrets could be ordinary words, so paths are not searched for them
 _REFUSALS = (401, 403)
-_PART = 409  # a failed transaction, which may contain a denied operation
 
 
 class AuditLog:
@@ -52,7 +51,7 @@ class AuditLog:
         """
         rights = self._judge.known(Principal(token or self._judge.default_token()))
         headers = dict(head.headers)
-        refused = response.status in _REFUSALS or (response.status == _PART and b"Permission denied" in response.body)
+        refused = response.status in _REFUSALS or (CODE_HEADER, Code.PERMISSION_DENIED) in response.headers
         path = head.path.decode("utf-8", "backslashreplace")
         if len(token) >= _SECRET_CHARS_MIN:
             path = path.replace(token, HIDDEN)

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from agent.api.middleware.permissions import PERMISSIONS, require_needs
+from agent.api.middleware.permissions import permission_of, require_needs
 from agent.api.observability.tap import NDJSON_TYPE, error_line
 from agent.http.promises import Promise
 from agent.http.request import ApiRequest, ApiResponse, Handler, Reply, Route, Send
@@ -41,7 +41,7 @@ class _Revocable:
         self._name = f"{route.method} {route.pattern}"
         self._inner: Handler = route.handler
         self._blocks_on = [name for name in BLOCKING_PARAMETERS if route.method == "GET" or name in route.query]
-        self._permission = PERMISSIONS[route.method, route.pattern]
+        self._permission = permission_of(route)
         self._requests = requests
         self._node = node
         self._datacenter = datacenter

@@ -1,14 +1,16 @@
 """/v1/mesh/tap: a stream of the requests of all sidecars in the cluster. Not in Consul."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Never, TypeAlias
 
 import trio
 from msgspec.structs import replace
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
-from agent.http.request import Answer, ApiRequest, ApiResponse, Route
+from agent.http.permission import ALL, by_servers
+from agent.http.request import Answer, ApiRequest, ApiResponse
 from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.errors import Refused
@@ -19,7 +21,7 @@ INTERVAL_S = 0.5  # how often to poll all agents
 Gather: TypeAlias = Callable[[EdgesGatherCall], Awaitable[EdgesGathered]]
 
 
-class ClusterTapApi:
+class ClusterTapApi(Endpoints):
     """The cluster-wide tap endpoint. It needs a leader, unlike `/v1/agent/proxy/tap`, which shows one host."""
 
     def __init__(self, gather_for: Callable[[str], Gather], runtime: Runtime) -> None:
@@ -27,19 +29,14 @@ class ClusterTapApi:
         self._gather_for = gather_for
         self._runtime = runtime
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/mesh/tap",
-                self._tap,
-                query=QUERY,
-                summary="Stream the requests of all sidecars in the cluster as they complete",
-                answer=Never,
-                others=(Answer(200, TapRecord, "One JSON line per request", NDJSON_TYPE),),
-            ),
-        )
-
+    @route(
+        "GET /v1/mesh/tap",
+        "Stream the requests of all sidecars in the cluster as they complete",
+        by_servers("agent", "write", ALL),  # exposes other callers' requests
+        query=QUERY,
+        answer=Never,
+        others=(Answer(200, TapRecord, "One JSON line per request", NDJSON_TYPE),),
+    )
     async def _tap(self, request: ApiRequest) -> ApiResponse:
         count_max = request.params.unsigned("max") or 0
         look = _Look(self._gather_for(request.token), self._runtime.new_uuid(), tap_filter(request))

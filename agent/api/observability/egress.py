@@ -1,12 +1,13 @@
 """/v1/mesh/egress: the external hosts that services connect to through transparent proxies. Not in Consul."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
 from agent.acl.traffic import visible_nodes
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
 from agent.api.observability.signals import Gather
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_handler
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from mesh.names import fold
 from mesh.signals.egress import EgressProtocol, Outcome
 from mesh.signals.report import SignalsAsked
@@ -32,25 +33,20 @@ class ObservedEgress(TypedDict):
     Hosts: list[ExternalCalls]
 
 
-class EgressApi:
+class EgressApi(Endpoints):
     """The egress endpoint. `gather` queries every agent."""
 
     def __init__(self, datacenter: str, gather: Gather) -> None:
         self._datacenter = datacenter
         self._gather = gather
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/mesh/egress",
-                self._list,
-                query=("service",),
-                summary="List the external hosts that services have connected to through transparent proxies",
-                answer=ObservedEgress,
-            ),
-        )
-
+    @route(
+        "GET /v1/mesh/egress",
+        "List the external hosts that services have connected to through transparent proxies",
+        by_handler("service", "read", "less"),
+        query=("service",),
+        answer=ObservedEgress,
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         service, rights = fold(request.params.get("service")), request.rights

@@ -1,15 +1,17 @@
 """/v1/mesh/overview: a summary of the cluster for dashboards. Not in Consul."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import TypedDict
 
 import msgspec
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import rfc3339
 from agent.api.discovery.summaries import read_summary
-from agent.http.request import READ, ApiRequest, ApiResponse, Route
+from agent.http.permission import readable
+from agent.http.request import READ, ApiRequest, ApiResponse
 from agent.rpc.calls import AgentTlsCall, ShowAgentTls, StatusAnswer
 from agent.rpc.failures import is_unknown_to_server
 from agent.sidecars.chain_check import computed
@@ -95,18 +97,13 @@ class OverviewApi(StateFamily):
         self._compiler = ConfigCompiler()
         self._compiled: tuple[tuple[list[ConfigEntry], Homes], EffectiveConfig] = ([], {}), EffectiveConfig()
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/mesh/overview",
-                self._overview,
-                query=READ,
-                summary="Read a summary of the cluster and the health of each service",
-                answer=Overview,
-            ),
-        )
-
+    @route(
+        "GET /v1/mesh/overview",
+        "Read a summary of the cluster and the health of each service",
+        readable("service", "node"),
+        query=READ,
+        answer=Overview,
+    )
     async def _overview(self, request: ApiRequest) -> ApiResponse:
         backend, options = self._backend(request), request.read_options()
         answer = await read_summary(backend, options)

@@ -1,10 +1,12 @@
 """/v1/mesh/proxies: all sidecars and gateways of a datacenter, with the age of their configuration. Not in Consul."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Literal, TypedDict
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
-from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_servers
+from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
 from mesh.model.owners import Owner
 from mesh.proxy.sync_status import ProxySync
@@ -38,25 +40,20 @@ class ProxyList(TypedDict):
     UntrackedAgents: tuple[str, ...]
 
 
-class ProxiesApi:
+class ProxiesApi(Endpoints):
     """The endpoint for the list. `ask` sends a call to the leader with the given ACL token."""
 
     def __init__(self, ask: Callable[[str, ProxyStatusCall], Awaitable[ClusterProxies]]) -> None:
         self._ask = ask
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/mesh/proxies",
-                self._list,
-                query=("dc", "unsynced"),
-                headers=(FILTERED_HEADER,),
-                summary="List all sidecars and gateways with the age of their configuration, and the stale agents",
-                answer=ProxyList,
-            ),
-        )
-
+    @route(
+        "GET /v1/mesh/proxies",
+        "List all sidecars and gateways with the age of their configuration, and the stale agents",
+        by_servers("operator", "read"),  # filtered by node:read and service:read
+        query=("dc", "unsynced"),
+        headers=(FILTERED_HEADER,),
+        answer=ProxyList,
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         found = await self._ask(request.token, ProxyStatusCall(only_unsynced=request.params.flag("unsynced")))
         shape: ProxyList = {

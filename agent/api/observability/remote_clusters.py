@@ -1,10 +1,11 @@
 """/v1/mesh/remote-clusters: the other datacenters and the peers, as this datacenter knows them. Not in Consul."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.http.request import READ, ApiRequest, ApiResponse, Route
+from agent.http.permission import by_agent
+from agent.http.request import READ, ApiRequest, ApiResponse
 from mesh.model.query import ListRemoteClusters
 from mesh.model.remotes import RemoteCluster
 
@@ -24,18 +25,13 @@ class RemoteClusterRow(TypedDict):
 class RemoteClustersApi(StateFamily):
     """The endpoint for remote clusters."""
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/mesh/remote-clusters",
-                self._list,
-                query=READ,
-                summary="List the other datacenters and the peers, with their trust, mesh gateways and problems",
-                answer=list[RemoteClusterRow],
-            ),
-        )
-
+    @route(
+        "GET /v1/mesh/remote-clusters",
+        "List the other datacenters and the peers, with their trust, mesh gateways and problems",
+        by_agent("mesh", "read"),
+        query=READ,
+        answer=list[RemoteClusterRow],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         clusters, result = await self._read(request, ListRemoteClusters())
         return result.response([_row(one) for one in clusters])

@@ -10,9 +10,11 @@ from typing import TypedDict
 
 import trio
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_handler
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.traffic_calls import EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.acl.changes import may_see
@@ -115,7 +117,7 @@ class History(TypedDict):
     Changes: list[HistoryChange]
 
 
-class SignalsApi:
+class SignalsApi(Endpoints):
     """The traffic and history endpoints.
 
     `gather` queries every agent, and `journal` returns a server's recent changes.
@@ -130,26 +132,13 @@ class SignalsApi:
         self._runtime = runtime
         self._recent: dict[tuple[int, str], tuple[float, Rights, ApiResponse]] = {}
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/mesh/traffic",
-                self._traffic,
-                query=("window", "service"),
-                summary="Read the cluster's service graph, with request rates, errors and latency",
-                answer=Traffic,
-            ),
-            Route(
-                "GET",
-                "/v1/mesh/history",
-                self._history,
-                query=("service",),
-                summary="Read the last hour's traffic by minute, and the changes in that time",
-                answer=History,
-            ),
-        )
-
+    @route(
+        "GET /v1/mesh/traffic",
+        "Read the cluster's service graph, with request rates, errors and latency",
+        by_handler("service", "read", "less"),
+        query=("window", "service"),
+        answer=Traffic,
+    )
     async def _traffic(self, request: ApiRequest) -> ApiResponse:
         """Return the traffic metrics. Requests with the same permissions and query share a response for SHARED_S."""
         key, now = (id(request.rights), request.params.encoded()), trio.current_time()
@@ -204,6 +193,13 @@ class SignalsApi:
         }
         return json_response(shape)
 
+    @route(
+        "GET /v1/mesh/history",
+        "Read the last hour's traffic by minute, and the changes in that time",
+        by_handler("service", "read", "less"),
+        query=("service",),
+        answer=History,
+    )
     async def _history(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         service, rights = request.params.get("service"), request.rights

@@ -1,12 +1,12 @@
 """/v1/connect/targets: a service's responses and ejected instances, as seen by all sidecars. Not in Consul."""
 
-from collections.abc import Sequence
-
 from agent.acl.traffic import visible_nodes, visible_reports
 from agent.analysis.explanation import GatherTowards
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.local.endpoint_shapes import TargetReport, report_shape
 from agent.api.observability.traffic import GatheredFrom
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_agent
+from agent.http.request import ApiRequest, ApiResponse, json_response
 
 
 class ReportedTargets(GatheredFrom):
@@ -15,24 +15,19 @@ class ReportedTargets(GatheredFrom):
     Targets: tuple[TargetReport, ...]
 
 
-class TargetReportsApi:
+class TargetReportsApi(Endpoints):
     """The target report endpoint. `gather` queries every agent about a service."""
 
     def __init__(self, datacenter: str, gather: GatherTowards) -> None:
         self._datacenter = datacenter
         self._gather = gather
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/connect/targets/:service",
-                self._get,
-                summary="Read a service's response statistics and ejected instances, as seen by its callers' sidecars",
-                answer=ReportedTargets,
-            ),
-        )
-
+    @route(
+        "GET /v1/connect/targets/:service",
+        "Read a service's response statistics and ejected instances, as seen by its callers' sidecars",
+        by_agent("service", "read", ":service"),
+        answer=ReportedTargets,
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         gathered = await self._gather(request.captures["service"])

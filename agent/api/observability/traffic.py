@@ -4,16 +4,18 @@
 /v1/connect/intentions/dry-run evaluates proposed service-intentions entries against these calls and writes nothing.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Literal, TypedDict
 
 from msgspec.structs import replace
 
 from agent.acl.traffic import visible_listeners
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.definitions.config_entry import config_entry
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import AGENT, ALL, Precheck, by_agent, by_servers
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.traffic_calls import EdgesGathered
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
@@ -127,45 +129,26 @@ class TrafficApi(StateFamily):
         self._observed_here = observed_here
         self._default_allow = default_allow
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/agent/proxy/edges",
-                self._local,
-                query=("since",),
-                summary="List the observed calls to this agent's services",
-                answer=list[ObservedService],
-            ),
-            Route(
-                "GET",
-                "/v1/connect/edges",
-                self._all,
-                query=("since",),
-                summary="List the observed calls between all services",
-                answer=ObservedTraffic,
-            ),
-            Route(
-                "PUT",
-                "/v1/connect/intentions/dry-run",
-                self._dry_run,
-                query=("since", "enforce"),
-                body=(),
-                body_schema=lambda: {
-                    "type": ["object", "array"],
-                    "description": "a service-intentions entry, or a list of them",
-                },
-                summary="Show which observed calls the proposed intentions would deny or allow; writes nothing",
-                answer=DryRun,
-            ),
-        )
-
+    @route(
+        "GET /v1/agent/proxy/edges",
+        "List the observed calls to this agent's services",
+        by_agent("agent", "read", AGENT),
+        query=("since",),
+        answer=list[ObservedService],
+    )
     async def _local(self, request: ApiRequest) -> ApiResponse:
         listeners = visible_listeners(
             request.rights, await self._observed_here(_since_s(request)), node=self._node_name
         )
         return json_response([_listener_shape(one) for one in listeners])
 
+    @route(
+        "GET /v1/connect/edges",
+        "List the observed calls between all services",
+        by_servers("service", "read", ALL),  # seeing request paths needs more: see `traffic`
+        query=("since",),
+        answer=ObservedTraffic,
+    )
     async def _all(self, request: ApiRequest) -> ApiResponse:
         gathered = await self._gather(request.token, _since_s(request))
         shape: ObservedTraffic = {
@@ -175,6 +158,19 @@ class TrafficApi(StateFamily):
         }
         return json_response(shape)
 
+    @route(
+        "PUT /v1/connect/intentions/dry-run",
+        "Show which observed calls the proposed intentions would deny or allow; writes nothing",
+        by_servers("service", "read", ALL),
+        precheck=Precheck.unnamed("service", "read"),
+        query=("since", "enforce"),
+        body=(),
+        body_schema=lambda: {
+            "type": ["object", "array"],
+            "description": "a service-intentions entry, or a list of them",
+        },
+        answer=DryRun,
+    )
     async def _dry_run(self, request: ApiRequest) -> ApiResponse:
         since_s = _since_s(request)
         enforce = request.params.flag("enforce")

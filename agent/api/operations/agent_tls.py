@@ -1,11 +1,13 @@
 """/v1/operator/tls and /v1/operator/join-tokens: TLS between agents, and join tokens for new hosts."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Literal, TypedDict, cast
 
 from agent.api.common import answers
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
-from agent.http.request import Answer, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import Precheck, by_servers
+from agent.http.request import Answer, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from agent.rpc.calls import (
     AgentTlsAction,
@@ -70,68 +72,25 @@ class JoinTokenRow(TypedDict):
     Token: str
 
 
-class AgentTlsApi:
+class AgentTlsApi(Endpoints):
     """The agent TLS and join token endpoints. All of them forward to the leader."""
 
     def __init__(self, operate: Operate) -> None:
         """Create the endpoints. `operate(token, action)` runs an action on the leader with the caller's ACL token."""
         self._operate = operate
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route("GET", "/v1/operator/tls", self._show, summary="Read the TLS status of agents", answer=TlsStatus),
-            Route(
-                "PUT",
-                "/v1/operator/tls",
-                self._require,
-                body=("Required", "ServersByToken", "Force"),
-                summary="Set whether agents need certificates; lifting a requirement also needs `acl:write`",
-                answer=TlsStatus,
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/tls/rotate",
-                self._rotate,
-                query=("forget", "services", "self-signed"),
-                summary="Rotate the CA for agents, or the CA for services",
-                answer=TlsStatus,
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/tls/revoke/:node",
-                self._revoke,
-                query=("compromised",),
-                summary="Revoke the certificates of a node, and remove it from the catalog",
-                answer=TlsStatus,
-            ),
-            Route(
-                "GET",
-                "/v1/operator/join-tokens",
-                self._tokens,
-                summary="List join tokens",
-                answer=list[JoinTokenRow],
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/join-tokens",
-                self._create,
-                body=_TOKEN_FIELDS,
-                summary="Create a join token; needs `acl:write` for a server, with `Replace`, or if not secured",
-                answer=JoinTokenRow,
-            ),
-            Route(
-                "DELETE",
-                "/v1/operator/join-tokens/:id",
-                self._delete,
-                summary="Revoke a join token",
-                answer=bool,
-                others=(Answer(404, when="Join token not found"),),
-            ),
-        )
-
+    @route("GET /v1/operator/tls", "Read the TLS status of agents", by_servers("operator", "read"), answer=TlsStatus)
     async def _show(self, request: ApiRequest) -> ApiResponse:
         return json_response(_status(await self._operate(request.token, ShowAgentTls())))
 
+    @route(
+        "PUT /v1/operator/tls",
+        "Set whether agents need certificates; lifting a requirement also needs `acl:write`",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=("Required", "ServersByToken", "Force"),
+        answer=TlsStatus,
+    )
     async def _require(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), ("Required", "ServersByToken", "Force"))
         if "Required" not in fields:
@@ -140,6 +99,13 @@ class AgentTlsApi:
         action = RequireTls(fields.boolean("Required"), by_token, fields.boolean("Force"))
         return json_response(_status(await self._operate(request.token, action)))
 
+    @route(
+        "PUT /v1/operator/tls/rotate",
+        "Rotate the CA for agents, or the CA for services",
+        by_servers("operator", "write"),
+        query=("forget", "services", "self-signed"),
+        answer=TlsStatus,
+    )
     async def _rotate(self, request: ApiRequest) -> ApiResponse:
         of_services, forget = request.params.has("services"), request.params.has("forget")
         if of_services and forget:
@@ -147,14 +113,32 @@ class AgentTlsApi:
         action = RenewServicesRoot(request.params.has("self-signed")) if of_services else RotateAuthority(forget=forget)
         return json_response(_status(await self._operate(request.token, action)))
 
+    @route(
+        "PUT /v1/operator/tls/revoke/:node",
+        "Revoke the certificates of a node, and remove it from the catalog",
+        by_servers("operator", "write"),
+        query=("compromised",),
+        answer=TlsStatus,
+    )
     async def _revoke(self, request: ApiRequest) -> ApiResponse:
         action = RevokeAgent(request.capture("node", "Missing node name"), request.params.has("compromised"))
         return json_response(_status(await self._operate(request.token, action)))
 
+    @route(
+        "GET /v1/operator/join-tokens", "List join tokens", by_servers("operator", "read"), answer=list[JoinTokenRow]
+    )
     async def _tokens(self, request: ApiRequest) -> ApiResponse:
         report = await self._operate(request.token, ShowAgentTls())
         return json_response([_token(one) for one in report.tokens])
 
+    @route(
+        "PUT /v1/operator/join-tokens",
+        "Create a join token; needs `acl:write` for a server, with `Replace`, or if not secured",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_TOKEN_FIELDS,
+        answer=JoinTokenRow,
+    )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _TOKEN_FIELDS)
         role = cast(AgentRole, fields.choice("Role", ("client", "server")) or "client")
@@ -171,6 +155,13 @@ class AgentTlsApi:
         made = next(one for one in report.tokens if f".{one.token_id}." in report.token)
         return json_response(_token(made, report.token))
 
+    @route(
+        "DELETE /v1/operator/join-tokens/:id",
+        "Revoke a join token",
+        by_servers("operator", "write"),
+        answer=bool,
+        others=(Answer(404, when="Join token not found"),),
+    )
     async def _delete(self, request: ApiRequest) -> ApiResponse:
         await self._operate(request.token, RevokeJoinToken(request.capture("id", "Missing token ID")))
         return json_response(value=True)

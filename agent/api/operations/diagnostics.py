@@ -3,8 +3,10 @@
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypedDict
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_servers
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.diagnostics_calls import BackupStatus, DiagnosticsCall, ServerDiagnostics
 
 _NO_BACKUPS = BackupStatus("", 0.0, 0)
@@ -46,7 +48,7 @@ class AgentOverloadStatus(TypedDict):
     Throttled: list[ThrottledRead]
 
 
-class DiagnosticsApi:
+class DiagnosticsApi(Endpoints):
     """The endpoints that report on each live server."""
 
     def __init__(
@@ -62,28 +64,22 @@ class DiagnosticsApi:
         self._ask = ask
         self._of_client = of_client
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/operator/backups",
-                self._backups,
-                summary="Read each server's status of scheduled backups",
-                answer=list[ServerBackupStatus],
-            ),
-            Route(
-                "GET",
-                "/v1/operator/overload",
-                self._overload,
-                summary="List the callers that overload protection throttled, on each server and on this agent",
-                answer=list[AgentOverloadStatus],
-            ),
-        )
-
+    @route(
+        "GET /v1/operator/overload",
+        "List the callers that overload protection throttled, on each server and on this agent",
+        by_servers("operator", "read"),
+        answer=list[AgentOverloadStatus],
+    )
     async def _overload(self, request: ApiRequest) -> ApiResponse:
         servers = await self._ask(request.token, DiagnosticsCall())  # first, because this authorizes the caller
         return json_response([_overload_status(one) for one in (*servers, *self._of_client())])
 
+    @route(
+        "GET /v1/operator/backups",
+        "Read each server's status of scheduled backups",
+        by_servers("operator", "read"),
+        answer=list[ServerBackupStatus],
+    )
     async def _backups(self, request: ApiRequest) -> ApiResponse:
         return json_response([_backup_status(one) for one in await self._ask(request.token, DiagnosticsCall())])
 

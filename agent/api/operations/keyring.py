@@ -8,7 +8,10 @@ from typing import NotRequired, TypedDict
 from msgspec.structs import replace
 
 from agent.api.common.answers import omit_empty
-from agent.http.request import ApiRequest, ApiResponse, Route, empty_response, json_response
+from agent.api.common.endpoints import Endpoints, route
+from agent.http.permission import Precheck, by_servers
+from agent.http.request import ApiRequest, ApiResponse, empty_response, json_response
+from agent.parsing.error_texts import code_of_text
 from agent.parsing.strict_json import Fields
 from agent.rpc.calls import KeyringCall, KeyringReport
 from mesh.errors import InvalidRequest, Refused, listed
@@ -28,59 +31,54 @@ class Keyring(TypedDict):
     NumNodes: int
 
 
-class KeyringApi:
+class KeyringApi(Endpoints):
     """The keyring endpoints. Operations travel by encrypted gossip and need no leader. Clients forward to a server."""
 
     def __init__(self, change_keys: Callable[[str, KeyringCall], Awaitable[Sequence[KeyringReport]]]) -> None:
         """Create the endpoints. `change_keys` lists or changes the keys of the WAN pool and of every datacenter."""
         self._change_keys = change_keys
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/operator/keyring",
-                self._list,
-                query=("relay-factor", "local-only", "skip-failed"),
-                summary="List the gossip encryption keys of each pool",
-                answer=list[Keyring],
-            ),
-            Route(
-                "POST",
-                "/v1/operator/keyring",
-                self._install,
-                query=("relay-factor", "skip-failed"),
-                body=("Key",),
-                summary="Install a gossip key on all members",
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/keyring",
-                self._use,
-                query=("relay-factor", "skip-failed"),
-                body=("Key",),
-                summary="Make an installed gossip key the primary key",
-            ),
-            Route(
-                "DELETE",
-                "/v1/operator/keyring",
-                self._remove,
-                query=("relay-factor", "skip-failed"),
-                body=("Key",),
-                summary="Remove a gossip key from all members",
-            ),
-        )
-
+    @route(
+        "GET /v1/operator/keyring",
+        "List the gossip encryption keys of each pool",
+        by_servers("keyring", "read"),
+        query=("relay-factor", "local-only", "skip-failed"),
+        answer=list[Keyring],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         call = KeyringCall("list-keys", b"", _relay_factor(request), here_only=request.params.flag("local-only"))
         return json_response([_shape(report) for report in await self._ask(request, call)])
 
+    @route(
+        "POST /v1/operator/keyring",
+        "Install a gossip key on all members",
+        by_servers("keyring", "write"),
+        precheck=Precheck.unnamed("keyring"),
+        query=("relay-factor", "skip-failed"),
+        body=("Key",),
+    )
     async def _install(self, request: ApiRequest) -> ApiResponse:
         return await self._change(request, "install-key")
 
+    @route(
+        "PUT /v1/operator/keyring",
+        "Make an installed gossip key the primary key",
+        by_servers("keyring", "write"),
+        precheck=Precheck.unnamed("keyring"),
+        query=("relay-factor", "skip-failed"),
+        body=("Key",),
+    )
     async def _use(self, request: ApiRequest) -> ApiResponse:
         return await self._change(request, "use-key")
 
+    @route(
+        "DELETE /v1/operator/keyring",
+        "Remove a gossip key from all members",
+        by_servers("keyring", "write"),
+        precheck=Precheck.unnamed("keyring"),
+        query=("relay-factor", "skip-failed"),
+        body=("Key",),
+    )
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         return await self._change(request, "remove-key")
 
@@ -103,7 +101,7 @@ class KeyringApi:
         reports = await self._change_keys(request.token, replace(call, skips_failed=request.params.flag("skip-failed")))
         problems = [text for report in reports for text in _problems(report)]
         if problems:
-            raise Refused(listed(problems))
+            raise Refused(listed(problems), code=code_of_text(listed(problems)))
         return reports
 
 

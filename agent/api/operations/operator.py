@@ -1,22 +1,15 @@
 """/v1/operator: Raft peers, autopilot and usage."""
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Literal, NotRequired, TypedDict
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import rfc3339
-from agent.http.request import (
-    READ,
-    Answer,
-    ApiRequest,
-    ApiResponse,
-    Route,
-    empty_response,
-    json_response,
-    require_applied,
-)
+from agent.http.permission import Precheck, by_agent, by_servers
+from agent.http.request import READ, Answer, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.calls import (
     ListServers,
@@ -176,75 +169,15 @@ class OperatorApi(StateFamily):
         super().__init__(backend, datacenter)
         self._operate = operate
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/operator/raft/configuration",
-                self._raft_configuration,
-                query=("stale",),
-                summary="List the Raft peers",
-                answer=RaftConfiguration,
-            ),
-            Route(
-                "DELETE",
-                "/v1/operator/raft/peer",
-                self._remove_peer,
-                query=("id", "address"),
-                summary="Remove a server from the Raft configuration",
-            ),
-            Route(
-                "POST",
-                "/v1/operator/raft/transfer-leader",
-                self._transfer_leader,
-                query=("id",),
-                summary="Transfer leadership to the server with `id`, or to any up-to-date server",
-                answer=LeaderTransfer,
-            ),
-            Route(
-                "GET",
-                "/v1/operator/autopilot/configuration",
-                self._get_configuration,
-                query=READ,
-                summary="Read the autopilot configuration",
-                answer=AutopilotConfiguration,
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/autopilot/configuration",
-                self._put_configuration,
-                query=("cas",),
-                body=_CONFIG_FIELDS,
-                summary="Update the autopilot configuration; returns false if `cas` fails",
-                answer=bool,
-            ),
-            Route(
-                "GET",
-                "/v1/operator/autopilot/health",
-                self._health,
-                summary="Read the health of the servers",
-                answer=AutopilotHealth,
-                others=(Answer(429, AutopilotHealth, "A server is unhealthy"),),
-            ),
-            Route(
-                "GET",
-                "/v1/operator/autopilot/state",
-                self._state,
-                summary="Read the autopilot state of the servers",
-                answer=AutopilotState,
-            ),
-            Route(
-                "GET",
-                "/v1/operator/usage",
-                self._usage,
-                query=READ,
-                summary="Count nodes, services and service instances",
-                answer=Usage,
-            ),
-        )
-
     # -- Raft
 
+    @route(
+        "GET /v1/operator/raft/configuration",
+        "List the Raft peers",
+        by_servers("operator", "read"),
+        query=("stale",),
+        answer=RaftConfiguration,
+    )
     async def _raft_configuration(self, request: ApiRequest) -> ApiResponse:
         report = await self._operate(request.token, ListServers(stale=request.params.has("stale")))
         rows: list[RaftServer] = [
@@ -262,6 +195,12 @@ class OperatorApi(StateFamily):
         shape: RaftConfiguration = {"Servers": rows, "Index": 0}  # always 0, as in Consul
         return json_response(shape)
 
+    @route(
+        "DELETE /v1/operator/raft/peer",
+        "Remove a server from the Raft configuration",
+        by_servers("operator", "write"),
+        query=("id", "address"),
+    )
     async def _remove_peer(self, request: ApiRequest) -> ApiResponse:
         node_id, address = request.params.get("id"), request.params.get("address")
         if not node_id and not address:
@@ -272,24 +211,54 @@ class OperatorApi(StateFamily):
         await self._operate(request.token, RemoveServer(node_id, address))
         return empty_response()
 
+    @route(
+        "POST /v1/operator/raft/transfer-leader",
+        "Transfer leadership to the server with `id`, or to any up-to-date server",
+        by_servers("operator", "write"),
+        query=("id",),
+        answer=LeaderTransfer,
+    )
     async def _transfer_leader(self, request: ApiRequest) -> ApiResponse:
         await self._operate(request.token, TransferLeadership(request.params.get("id")))
         return json_response({"Success": True})
 
     # -- autopilot
 
+    @route(
+        "GET /v1/operator/autopilot/configuration",
+        "Read the autopilot configuration",
+        by_servers("operator", "read"),
+        query=READ,
+        answer=AutopilotConfiguration,
+    )
     async def _get_configuration(self, request: ApiRequest) -> ApiResponse:
         config, result = await self._read(request, GetAutopilotConfig())
         return result.response(_config_shape(config))
 
+    @route(
+        "PUT /v1/operator/autopilot/configuration",
+        "Update the autopilot configuration; returns false if `cas` fails",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        query=("cas",),
+        body=_CONFIG_FIELDS,
+        answer=bool,
+    )
     async def _put_configuration(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
         try:
             command = AutopilotSet(_config(request.json()), cas_index)
         except MalformedJson as error:
-            raise InvalidRequest(f"Error parsing autopilot config: {error}") from error
+            raise InvalidRequest(f"Error parsing autopilot config: {error}", code=error.code) from error
         return json_response(require_applied(await self._backend(request).apply(command)))
 
+    @route(
+        "GET /v1/operator/autopilot/health",
+        "Read the health of the servers",
+        by_servers("operator", "read"),
+        answer=AutopilotHealth,
+        others=(Answer(429, AutopilotHealth, "A server is unhealthy"),),
+    )
     async def _health(self, request: ApiRequest) -> ApiResponse:
         report = await self._operate(request.token, ListServers())
         rows: list[ServerHealth] = [
@@ -309,6 +278,12 @@ class OperatorApi(StateFamily):
         shape: AutopilotHealth = {"Healthy": healthy, "FailureTolerance": report.failure_tolerance, "Servers": rows}
         return json_response(shape, status=200 if healthy else 429)
 
+    @route(
+        "GET /v1/operator/autopilot/state",
+        "Read the autopilot state of the servers",
+        by_servers("operator", "read"),
+        answer=AutopilotState,
+    )
     async def _state(self, request: ApiRequest) -> ApiResponse:
         report = await self._operate(request.token, ListServers())
         shape: AutopilotState = {
@@ -325,6 +300,13 @@ class OperatorApi(StateFamily):
 
     # -- usage
 
+    @route(
+        "GET /v1/operator/usage",
+        "Count nodes, services and service instances",
+        by_agent("operator", "read"),
+        query=READ,
+        answer=Usage,
+    )
     async def _usage(self, request: ApiRequest) -> ApiResponse:
         nodes, result = await self._read(request, ListNodeHealth())
         services = [service for node in nodes for service in node.services]

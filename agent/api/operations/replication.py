@@ -1,10 +1,12 @@
 """/v1/operator/replication: the replication of config entries, intentions and resources from the primary datacenter."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Literal, TypedDict
 
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import ALL, Need, Permission, Precheck, by_servers
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from agent.rpc.replication_calls import ReplicationAction, ReplicationCall, ReplicationReport
 from mesh.errors import InvalidRequest
@@ -57,45 +59,32 @@ class EntryReplication(TypedDict):
     Paused: str
 
 
-class EntryReplicationApi:
+class EntryReplicationApi(Endpoints):
     """The endpoints that show and control replication. All forward to the leader."""
 
     def __init__(self, ask: Callable[[str, ReplicationCall], Awaitable[ReplicationReport]]) -> None:
         """Create the endpoints. `ask` sends a call to the leader with the given ACL token."""
         self._ask = ask
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/operator/replication",
-                self._get,
-                query=("brief",),
-                summary="Read the status of the replication of config entries, with the local overrides",
-                answer=EntryReplication,
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/replication",
-                self._put,
-                query=("dry-run",),
-                body=("Enabled", "DropIdentical"),
-                summary="Start or stop replicating config entries from the primary datacenter",
-                answer=EntryReplication,
-            ),
-            Route(
-                "PUT",
-                "/v1/operator/replication/resume",
-                self._resume,
-                query=("dry-run",),
-                summary="Follow a primary that was replaced or restored, with its ACLs and config entries",
-                answer=EntryReplication,
-            ),
-        )
-
+    @route(
+        "GET /v1/operator/replication",
+        "Read the status of the replication of config entries, with the local overrides",
+        by_servers("operator", "read"),
+        query=("brief",),
+        answer=EntryReplication,
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         return await self._perform(request, "brief" if request.params.flag("brief") else "status")
 
+    @route(
+        "PUT /v1/operator/replication",
+        "Start or stop replicating config entries from the primary datacenter",
+        Permission((Need("operator", "write"), Need("mesh", "write"), Need("intention", "write", ALL))),
+        precheck=Precheck.unnamed("operator"),
+        query=("dry-run",),
+        body=("Enabled", "DropIdentical"),
+        answer=EntryReplication,
+    )
     async def _put(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), ("Enabled", "DropIdentical"))
         if "Enabled" not in fields:
@@ -106,6 +95,15 @@ class EntryReplicationApi:
             return json_response(_shape(await self._ask(request.token, call)))
         return await self._perform(request, "status" if is_dry_run else "disable")  # stopping changes no entry
 
+    @route(
+        "PUT /v1/operator/replication/resume",
+        "Follow a primary that was replaced or restored, with its ACLs and config entries",
+        Permission(
+            (Need("operator", "write"), Need("mesh", "write"), Need("intention", "write", ALL), Need("acl", "write"))
+        ),
+        query=("dry-run",),
+        answer=EntryReplication,
+    )
     async def _resume(self, request: ApiRequest) -> ApiResponse:
         return await self._perform(request, "preview-resume" if request.params.flag("dry-run") else "resume")
 

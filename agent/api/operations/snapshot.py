@@ -1,15 +1,18 @@
 """/v1/snapshot: backup and restore of the cluster's state."""
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from tempfile import TemporaryFile
 from typing import IO, Never
 
 import trio
+from msgspec.structs import replace
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.backups.snapshot_archive import pieces, read_archive
+from agent.http.permission import by_agent, by_servers
 from agent.http.request import (
     READ_HEADERS,
     Answer,
@@ -55,32 +58,24 @@ class SnapshotApi(StateFamily):
         self._part = part
         self._folder = folder
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/snapshot",
-                self._save,
-                query=("stale",),
-                summary="Save a snapshot of the cluster's state; it contains the CA's private keys",
-                answer=Never,
-                others=(Answer(content_type=_GZIP_TYPE),),
-                headers=READ_HEADERS,
-            ),
-            Route(
-                "PUT",
-                "/v1/snapshot",
-                self._restore,
-                body_bytes_max=ARCHIVE_BYTES_MAX,
-                make_body_file=self._make_file,
-                body=(),
-                summary="Restore a snapshot, replacing the cluster's state",
-            ),
-        )
-
     def _make_file(self) -> IO[bytes]:
         return TemporaryFile(dir=self._folder)
 
+    def routes(self) -> tuple[Route, ...]:
+        """Return the routes. The archive of a restore is received into a file."""
+        return tuple(
+            replace(one, make_body_file=self._make_file) if one.method == "PUT" else one for one in super().routes()
+        )
+
+    @route(
+        "GET /v1/snapshot",
+        "Save a snapshot of the cluster's state; it contains the CA's private keys",
+        by_servers("acl", "write"),
+        query=("stale",),
+        answer=Never,
+        others=(Answer(content_type=_GZIP_TYPE),),
+        headers=READ_HEADERS,
+    )
     async def _save(self, request: ApiRequest) -> ApiResponse:
         first = await self._part(request.token, ArchiveCall(stale=request.params.has("stale")))
         options = ReadOptions(consistency="stale" if request.params.has("stale") else "default")
@@ -103,6 +98,13 @@ class SnapshotApi(StateFamily):
         if request.params.datacenter():
             await self._backend(request).read(GetCaRoots(), ReadOptions(consistency="stale"))
 
+    @route(
+        "PUT /v1/snapshot",
+        "Restore a snapshot, replacing the cluster's state",
+        by_agent("acl", "write"),  # checked before the archive is read
+        body_bytes_max=ARCHIVE_BYTES_MAX,
+        body=(),
+    )
     async def _restore(self, request: ApiRequest) -> ApiResponse:
         assert request.body_file is not None
         with request.body_file as archive:

@@ -7,6 +7,7 @@ from typing import Never, TypedDict
 from agent.analysis.policy_findings import PolicyChecks
 from agent.analysis.workloads import MemberTags
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filtered
 from agent.api.common.shapes import JsonObject, config_entry_shape
@@ -14,23 +15,16 @@ from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses, shape_with_status
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.config_entry import checked_config_entry, entry_schema
-from agent.http.request import (
-    NOT_FOUND,
-    READ,
-    Answer,
-    ApiRequest,
-    ApiResponse,
-    Route,
-    json_response,
-    require_applied,
-)
+from agent.http.permission import ANYBODY, Precheck, by_handler, by_servers, peek, readable
+from agent.http.request import NOT_FOUND, READ, Answer, ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.notices import collected
 from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains, check_rules
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
 from mesh.acl.entries import require_write
-from mesh.errors import InvalidRequest, NotFound, Refused
+from mesh.acl.rights import Rights
+from mesh.errors import Code, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.model.command import ConfigEntryDelete, ConfigEntrySet
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
@@ -55,6 +49,10 @@ class EmptyObject(TypedDict):
     """An empty object."""
 
 
+def _deny_entry(rights: Rights, request: ApiRequest) -> None:
+    require_write(rights, peek(request, "Kind"), peek(request, "Name"), None)
+
+
 class ConfigApi(StateFamily):
     """The config entry endpoints. The state machine rejects invalid entries."""
 
@@ -66,76 +64,24 @@ class ConfigApi(StateFamily):
         self._checks = PolicyChecks(members)
         self._statuses = EntryStatuses(datacenter)
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/config",
-                self._put,
-                query=("cas",),
-                body=(),
-                body_schema=entry_schema,
-                summary="Create or update a config entry",
-                answer=bool,
-                headers=(WARNING,),
-            ),
-            Route(
-                "GET",
-                "/v1/config",
-                self._names,
-                query=READ,
-                summary="List the names of all config entries and resources",
-                answer=list[EntryName],
-            ),
-            Route(
-                "GET",
-                "/v1/config/:kind",
-                self._list,
-                query=(*READ, "filter"),
-                summary="List the config entries of a kind",
-                answer=list[answers.ConfigEntry],
-            ),
-            Route(
-                "DELETE",
-                "/v1/config/:kind",
-                self._delete_kind,
-                summary="Deleting config entries without a name is not supported",
-                answer=Never,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "GET",
-                "/v1/config/:kind/:name",
-                self._get,
-                query=READ,
-                summary="Read a config entry",
-                answer=answers.ConfigEntry,
-                others=(
-                    Answer(shape=list[answers.ConfigEntry], when="Without a name: all entries of the kind"),
-                    NOT_FOUND,
-                ),
-            ),
-            Route(
-                "DELETE",
-                "/v1/config/:kind/:name",
-                self._delete,
-                query=("cas",),
-                summary="Delete a config entry",
-                answer=EmptyObject,
-                others=(
-                    NOT_FOUND,
-                    Answer(shape=bool, when="With `cas`: whether the entry was deleted"),
-                ),
-            ),
-        )
-
+    @route(
+        "PUT /v1/config",
+        "Create or update a config entry",
+        by_handler("service", "write"),  # depends on the kind: see `mesh.acl.entries`
+        precheck=Precheck(("service", "intention", "mesh"), _deny_entry),
+        query=("cas",),
+        body=(),
+        body_schema=entry_schema,
+        answer=bool,
+        headers=(WARNING,),
+    )
     async def _put(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
         try:
             with collected(lenient=False) as notices:
                 entry = checked_config_entry(request.json())
         except MalformedJson as error:
-            raise InvalidRequest(f"Request decoding failed: {error}") from error
+            raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
         require_write(request.rights, entry.kind, entry.name, entry)  # before revealing any stored state
         current = (await self._agents_own.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value
         require_stored_key(entry, current)
@@ -156,6 +102,13 @@ class ConfigApi(StateFamily):
         is_written = require_applied(await self._backend(request).apply(command))
         return json_response(is_written, headers=warnings() if is_written else ())
 
+    @route(
+        "GET /v1/config",
+        "List the names of all config entries and resources",
+        readable("service"),
+        query=READ,
+        answer=list[EntryName],
+    )
     async def _names(self, request: ApiRequest) -> ApiResponse:
         queries = [ListConfigEntries(kind) for kind in (*sorted(CONFIG_KINDS), RESOURCE)]
         options = await self._when_any_changed(request, queries)
@@ -168,6 +121,13 @@ class ConfigApi(StateFamily):
         ]
         return ReadResult.of_all((answer.meta for answer in answers), options).response(found)
 
+    @route(
+        "GET /v1/config/:kind",
+        "List the config entries of a kind",
+        readable("service"),
+        query=(*READ, "filter"),
+        answer=list[answers.ConfigEntry],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         kind = _kind(request)
         if kind not in KINDS_WITH_STATUS:
@@ -175,11 +135,22 @@ class ConfigApi(StateFamily):
         entries, result = await self._read(request, ListConfigEntries(kind))
         return result.response(filtered(request, await self._with_status(entries, result), "config-entry"))
 
+    @route(
+        "GET /v1/config/:kind/:name",
+        "Read a config entry",
+        by_servers("service", "read", ":name"),
+        query=READ,
+        answer=answers.ConfigEntry,
+        others=(
+            Answer(shape=list[answers.ConfigEntry], when="Without a name: all entries of the kind"),
+            NOT_FOUND,
+        ),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         kind, name = _kind(request), request.captures["name"]
         entry, result = await self._read(request, GetConfigEntry(kind, name))
         if entry is None:
-            return result.not_found(f'Config entry not found for "{kind}" / "{name}"')
+            return result.not_found(f'Config entry not found for "{kind}" / "{name}"', Code.ENTRY_NOT_FOUND)
         if kind not in KINDS_WITH_STATUS:
             return result.response(config_entry_shape(entry))
         return result.response((await self._with_status((entry,), result))[0])
@@ -190,10 +161,28 @@ class ConfigApi(StateFamily):
         statuses = await self._statuses.read(self._agents_own, ReadOptions(consistency=result.options.consistency))
         return [shape_with_status(entry, statuses) for entry in entries]
 
+    @route(
+        "DELETE /v1/config/:kind",
+        "Deleting config entries without a name is not supported",
+        ANYBODY,  # always fails because the name is missing
+        answer=Never,
+        others=(NOT_FOUND,),
+    )
     async def _delete_kind(self, request: ApiRequest) -> ApiResponse:
         del request
         raise NotFound(_NO_NAME)
 
+    @route(
+        "DELETE /v1/config/:kind/:name",
+        "Delete a config entry",
+        by_handler("service", "write"),
+        query=("cas",),
+        answer=EmptyObject,
+        others=(
+            NOT_FOUND,
+            Answer(shape=bool, when="With `cas`: whether the entry was deleted"),
+        ),
+    )
     async def _delete(self, request: ApiRequest) -> ApiResponse:
         kind, name = _kind(request), request.captures["name"]
         if not name:
@@ -220,5 +209,5 @@ def _is_current(entry: ConfigEntry | None, cas_index: int | None) -> bool:
 def _kind(request: ApiRequest) -> str:
     kind = request.capture("kind", "Must provide a kind")
     if kind not in CONFIG_KINDS:
-        raise Refused(f"invalid config entry kind: {kind}")
+        raise Refused(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
     return kind

@@ -1,12 +1,14 @@
 """/v1/connect/ca: the root certificates and configuration of the service mesh CA."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TypedDict
 
 from agent.api.common import answers
+from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import ca_roots_shape
-from agent.http.request import READ, Answer, ApiRequest, ApiResponse, Route, empty_response, json_response
+from agent.http.permission import ANYBODY, Precheck, by_servers
+from agent.http.request import READ, Answer, ApiRequest, ApiResponse, empty_response, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.ca_calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.state.backend import Backend
@@ -48,34 +50,13 @@ class ConnectCaApi(StateFamily):
         super().__init__(backend, datacenter, cache)
         self._configure = configure
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/connect/ca/roots",
-                self._roots,
-                query=(*READ, "pem"),
-                summary="List the trusted CA root certificates",
-                answer=answers.CaRoots,
-                others=(Answer(content_type=_PEM_TYPE, when="With `pem`"),),
-            ),
-            Route(
-                "GET",
-                "/v1/connect/ca/configuration",
-                self._get_configuration,
-                query=READ,
-                summary="Read the CA configuration",
-                answer=CaConfiguration,
-            ),
-            Route(
-                "PUT",
-                "/v1/connect/ca/configuration",
-                self._put_configuration,
-                body=_CONFIGURATION,
-                summary="Update the CA configuration; a different key creates a new root",
-            ),
-        )
-
+    @route(
+        "GET /v1/connect/ca/configuration",
+        "Read the CA configuration",
+        by_servers("operator", "write"),
+        query=READ,
+        answer=CaConfiguration,
+    )
     async def _get_configuration(self, request: ApiRequest) -> ApiResponse:
         config, result = await self._read(request, GetCaConfig())
         shape: CaConfiguration = {
@@ -88,6 +69,13 @@ class ConnectCaApi(StateFamily):
         }
         return result.response(shape)
 
+    @route(
+        "PUT /v1/connect/ca/configuration",
+        "Update the CA configuration; a different key creates a new root",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_CONFIGURATION,
+    )
     async def _put_configuration(self, request: ApiRequest) -> ApiResponse:
         try:
             fields = Fields(request.json(), _CONFIGURATION)
@@ -99,12 +87,20 @@ class ConnectCaApi(StateFamily):
             )
             state = fields.mapping("State")
         except MalformedJson as error:
-            raise InvalidRequest(f"Request decode failed: {error}") from error
+            raise InvalidRequest(f"Request decode failed: {error}", code=error.code) from error
         if state:
             raise InvalidRequest("Provider State is read-only. It must be omitted or identical to the current value")
         await self._configure(request.token, wanted)
         return empty_response()
 
+    @route(
+        "GET /v1/connect/ca/roots",
+        "List the trusted CA root certificates",
+        ANYBODY,
+        query=(*READ, "pem"),
+        answer=answers.CaRoots,
+        others=(Answer(content_type=_PEM_TYPE, when="With `pem`"),),
+    )
     async def _roots(self, request: ApiRequest) -> ApiResponse:
         as_pem = request.params.flag("pem")
         roots, result = await self._read(request, GetCaRoots())
@@ -130,50 +126,46 @@ class CaChange(TypedDict):
     Waiting: dict[str, str]
 
 
-class CaRootsApi:
+class CaRootsApi(Endpoints):
     """The endpoints that put the CA under an external CA and retire old roots. Not in Consul."""
 
     def __init__(self, backend: Datacenter) -> None:
         self._backend = backend
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/connect/ca/csr",
-                self._request,
-                body=_REQUEST,
-                summary="Generate a key for the CA, and a request for an intermediate certificate",
-                answer=CaSigningRequest,
-            ),
-            Route(
-                "PUT",
-                "/v1/connect/ca/intermediate",
-                self._import,
-                body=_IMPORT,
-                summary="Sign under the intermediate certificate for the pending request, once all proxies are ready",
-                answer=CaChange,
-            ),
-            Route(
-                "PUT",
-                "/v1/connect/ca/retire",
-                self._retire,
-                body=_RETIRE,
-                summary="Stop trusting the old roots, once all proxies have new certificates",
-                answer=CaChange,
-            ),
-        )
-
+    @route(
+        "PUT /v1/connect/ca/csr",
+        "Generate a key for the CA, and a request for an intermediate certificate",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_REQUEST,
+        answer=CaSigningRequest,
+    )
     async def _request(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json() if request.body else {}, _REQUEST)
         call = SigningRequestCall(fields.text("Subject"), fields.boolean("Replace"))
         return json_response(CaSigningRequest(CSR=await self._backend.on_behalf(request.token).ask(call)))
 
+    @route(
+        "PUT /v1/connect/ca/intermediate",
+        "Sign under the intermediate certificate for the pending request, once all proxies are ready",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_IMPORT,
+        answer=CaChange,
+    )
     async def _import(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _IMPORT)
         call = ImportIntermediateCall(fields.text("Chain"), fields.boolean("Force"))
         return json_response(CaChange(Waiting=await self._backend.on_behalf(request.token).ask(call)))
 
+    @route(
+        "PUT /v1/connect/ca/retire",
+        "Stop trusting the old roots, once all proxies have new certificates",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_RETIRE,
+        answer=CaChange,
+    )
     async def _retire(self, request: ApiRequest) -> ApiResponse:
         call = RetireRootsCall(Fields(request.json() if request.body else {}, _RETIRE).boolean("Force"))
         return json_response(CaChange(Waiting=await self._backend.on_behalf(request.token).ask(call)))

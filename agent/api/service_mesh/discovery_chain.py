@@ -1,6 +1,6 @@
 """/v1/discovery-chain and /v1/mesh/routing: the compiled routing rules of a service."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 import trio
@@ -8,9 +8,11 @@ from msgspec.structs import replace
 
 from agent.analysis.located import LOOKED_AT_MAX, Located, homes_of
 from agent.analysis.routing import Routing, destination_services, routing
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.service_mesh.chain_shape import DiscoveryChainAnswer, chain_shape
-from agent.http.request import READ, ApiRequest, ApiResponse, Route
+from agent.http.permission import by_agent
+from agent.http.request import READ, ApiRequest, ApiResponse
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.sidecars.registered import health_of
 from agent.sidecars.scoped_chain import compile_in_scopes
@@ -31,41 +33,34 @@ _Compile = Callable[[str, ReadOptions], Awaitable[tuple[Mapping[str, object], _M
 class DiscoveryChainApi(StateFamily):
     """The endpoints for a service's routing: Consul's discovery chain, and the effective rules with their sources."""
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/discovery-chain/:service",
-                self._get,
-                query=(*READ, "compile-dc"),
-                summary="Read the compiled discovery chain (routing rules) of a service",
-                answer=DiscoveryChainAnswer,
-            ),
-            Route(
-                "POST",
-                "/v1/discovery-chain/:service",
-                self._post,
-                query=(*READ, "compile-dc"),
-                body=_OVERRIDES,
-                summary="Compile the discovery chain of a service with overrides",
-                answer=DiscoveryChainAnswer,
-            ),
-            Route(
-                "GET",
-                "/v1/mesh/routing/:service",
-                self._get_routing,
-                query=(*READ, "caller-namespace"),
-                summary="Read the effective routes, subsets and policies of a service, with their sources",
-                answer=Routing,
-            ),
-        )
-
+    @route(
+        "GET /v1/discovery-chain/:service",
+        "Read the compiled discovery chain (routing rules) of a service",
+        by_agent("service", "read", ":service"),
+        query=(*READ, "compile-dc"),
+        answer=DiscoveryChainAnswer,
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         return await self._compiled(request, partial(self._chain, request, Overrides()))
 
+    @route(
+        "POST /v1/discovery-chain/:service",
+        "Compile the discovery chain of a service with overrides",
+        by_agent("service", "read", ":service"),
+        query=(*READ, "compile-dc"),
+        body=_OVERRIDES,
+        answer=DiscoveryChainAnswer,
+    )
     async def _post(self, request: ApiRequest) -> ApiResponse:
         return await self._compiled(request, partial(self._chain, request, _overrides(request)))
 
+    @route(
+        "GET /v1/mesh/routing/:service",
+        "Read the effective routes, subsets and policies of a service, with their sources",
+        by_agent("service", "read", ":service"),
+        query=(*READ, "caller-namespace"),
+        answer=Routing,
+    )
     async def _get_routing(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         return await self._compiled(request, partial(self._routing, request.params.get("caller-namespace")))
@@ -146,7 +141,7 @@ def _overrides(request: ApiRequest) -> Overrides:
             gateway.text("Mode"),
         )
     except MalformedJson as error:
-        raise InvalidRequest(f"Request decoding failed: {error}") from error
+        raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
     if overrides.mesh_gateway_mode not in _GATEWAY_MODES:
         raise InvalidRequest("Invalid OverrideMeshGateway.Mode parameter")
     return overrides

@@ -1,13 +1,14 @@
 """/v1/gateways: the status of gateways and their routes, in all three APIs."""
 
-from collections.abc import Sequence
 from typing import TypedDict
 
 from msgspec.structs import replace
 
 from agent.analysis.gateway_state import GatewayReader, GatewayState
+from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.http.request import ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_agent
+from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.state.backend import Backend
 from mesh.gateways.model import Gateway, Status
 from mesh.gateways.status import causes_in, problems_of
@@ -64,18 +65,13 @@ class GatewayStatusApi(StateFamily):
         super().__init__(backend, datacenter)
         self._reader = reader
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/gateways",
-                self._list,
-                query=("stale", "consistent"),
-                summary="List the status of all gateways, and of their routes and certificates",
-                answer=list[ResourceStatus],
-            ),
-        )
-
+    @route(
+        "GET /v1/gateways",
+        "List the status of all gateways, and of their routes and certificates",
+        by_agent("mesh", "read"),
+        query=("stale", "consistent"),
+        answer=list[ResourceStatus],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         state = await self._reader.read(self._backend(request), replace(request.read_options(), min_index=0))
         gateways = {gateway.source: gateway for gateway in state.compiled.gateways}

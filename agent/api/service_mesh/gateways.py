@@ -1,14 +1,16 @@
 """Endpoints that show which services each gateway serves, based on the config entries of gateways and routes."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import NotRequired, TypedDict
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filtered
 from agent.api.common.shapes import JsonObject, intention_shape, service_health_shape
 from agent.api.discovery.summaries import ServiceOverview, overview_shape
-from agent.http.request import READ, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import by_agent, readable
+from agent.http.request import READ, ApiRequest, ApiResponse, json_response
 from agent.state.backend import Backend
 from agent.system.slices import run_sliced
 from mesh.model.check import NodeHealth
@@ -141,58 +143,6 @@ class GatewaysApi(StateFamily):
         super().__init__(backend, datacenter, node=node)
         self._domain = domain
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/catalog/gateway-services/:gateway",
-                self._services,
-                query=READ,
-                summary="List the services that a gateway serves",
-                answer=list[GatewayService],
-            ),
-            Route(
-                "GET",
-                "/v1/health/ingress/:service",
-                self._ingress_health,
-                query=(*READ, "filter", "near", "node-meta", "passing", "tag"),
-                summary="List the ingress gateway instances for a service, with their health",
-                answer=list[answers.ServiceEntry],
-            ),
-            Route(
-                "GET",
-                "/v1/exported-services",
-                self._exported,
-                query=READ,
-                summary="List the services that are exported to other clusters",
-                answer=list[ExportedService],
-            ),
-            Route(
-                "GET",
-                "/v1/imported-services",
-                self._imported,
-                query=(*READ, "peer"),
-                summary="List the services that peers export to this cluster",
-                answer=list[ImportedService],
-            ),
-            Route(
-                "GET",
-                "/v1/internal/ui/gateway-services-nodes/:gateway",
-                self._summaries,
-                query=READ,
-                summary="List the services that a gateway serves, with their health",
-                answer=list[ServiceOverview],
-            ),
-            Route(
-                "GET",
-                "/v1/internal/ui/gateway-intentions/:gateway",
-                self._intentions,
-                query=(*READ, "filter"),
-                summary="List the intentions for the services that a gateway serves",
-                answer=list[answers.Intention],
-            ),
-        )
-
     async def _links(self, request: ApiRequest) -> tuple[tuple[GatewayLink, ...], tuple[NodeHealth, ...], ReadResult]:
         queries = (*GATEWAY_ENTRIES, ListConfigEntries("service-defaults"))  # these can have a `Destination`
         options = await self._when_any_changed(request, (*queries, *_ROUTE_ENTRIES, ListNodeHealth()))
@@ -205,11 +155,25 @@ class GatewaysApi(StateFamily):
         metas = (answer.meta for answer in (*answers, gateways, *routes))
         return links, nodes.value, ReadResult.of_all((nodes.meta, *metas), options)
 
+    @route(
+        "GET /v1/catalog/gateway-services/:gateway",
+        "List the services that a gateway serves",
+        by_agent("service", "read", ":gateway"),
+        query=READ,
+        answer=list[GatewayService],
+    )
     async def _services(self, request: ApiRequest) -> ApiResponse:
         gateway = request.capture("gateway", "Missing gateway name")
         links, _, result = await self._links(request)
         return result.response([_link_shape(link) for link in links if link.gateway == gateway])
 
+    @route(
+        "GET /v1/health/ingress/:service",
+        "List the ingress gateway instances for a service, with their health",
+        by_agent("service", "read", ":service"),
+        query=(*READ, "filter", "near", "node-meta", "passing", "tag"),
+        answer=list[answers.ServiceEntry],
+    )
     async def _ingress_health(self, request: ApiRequest) -> ApiResponse:
         service = request.capture("service", "Missing service name")
         passing, params = request.params.flag("passing"), request.params
@@ -224,6 +188,13 @@ class GatewaysApi(StateFamily):
             rows += [row for row in answer.value if row.service.kind == INGRESS]
         return result.response(filtered(request, [service_health_shape(row) for row in rows], "service-health"))
 
+    @route(
+        "GET /v1/exported-services",
+        "List the services that are exported to other clusters",
+        by_agent("mesh", "read"),
+        query=READ,
+        answer=list[ExportedService],
+    )
     async def _exported(self, request: ApiRequest) -> ApiResponse:
         """List the services in the exported-services entry, each with its consumer peers."""
         query = ListConfigEntries("exported-services")
@@ -240,10 +211,24 @@ class GatewaysApi(StateFamily):
         rows = [{"Service": name, "Consumers": {"Peers": sorted(consumers[name])}} for name in sorted(consumers)]
         return ReadResult.of_all((entries.meta, nodes.meta), options).response(rows)
 
+    @route(
+        "GET /v1/imported-services",
+        "List the services that peers export to this cluster",
+        readable("mesh"),
+        query=(*READ, "peer"),
+        answer=list[ImportedService],
+    )
     async def _imported(self, request: ApiRequest) -> ApiResponse:
         query = ListImportedServices(request.params.get("peer"))
         return await self._list_of(request, query, lambda row: {"Service": row.name, "SourcePeer": row.origin.peer})
 
+    @route(
+        "GET /v1/internal/ui/gateway-services-nodes/:gateway",
+        "List the services that a gateway serves, with their health",
+        by_agent("service", "read", ":gateway"),
+        query=READ,
+        answer=list[ServiceOverview],
+    )
     async def _summaries(self, request: ApiRequest) -> ApiResponse:
         gateway = request.capture("gateway", "Missing gateway name")
         links, nodes, result = await self._links(request)
@@ -260,6 +245,13 @@ class GatewaysApi(StateFamily):
         shapes = [overview_shape(one, addresses=addresses.get(name, ())) for name, one in sorted(known.items())]
         return result.response(shapes)
 
+    @route(
+        "GET /v1/internal/ui/gateway-intentions/:gateway",
+        "List the intentions for the services that a gateway serves",
+        by_agent("service", "read", ":gateway"),
+        query=(*READ, "filter"),
+        answer=list[answers.Intention],
+    )
     async def _intentions(self, request: ApiRequest) -> ApiResponse:
         gateway = request.capture("gateway", "Missing gateway name")
         links, _, result = await self._links(request)

@@ -8,27 +8,22 @@ from msgspec.structs import replace
 
 from agent.analysis.policy_findings import PolicyChecks
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import intention_shape
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.definitions.config_entry import canonical_permissions
 from agent.http.messages import TextHeaders
-from agent.http.request import (
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    Route,
-    json_response,
-    require_applied,
-)
+from agent.http.permission import Precheck, by_handler, by_servers, readable
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from agent.sidecars.chain_check import check_rules
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
+from mesh.acl.rights import Rights
 from mesh.authz import authorize
-from mesh.errors import InvalidRequest, PermissionDenied, Refused
+from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import intention_name_problem, split_label
@@ -56,6 +51,10 @@ class IntentionCheck(TypedDict):
     Allowed: bool
 
 
+def _deny_intention(rights: Rights, request: ApiRequest) -> None:
+    rights.require("intention", "write", request.params.get("destination").rpartition("/")[2])
+
+
 class IntentionsApi(StateFamily):
     """The intention endpoints. Intentions are addressed by source and destination; access by ID is deprecated."""
 
@@ -67,100 +66,24 @@ class IntentionsApi(StateFamily):
         self._default_allow = default_allow
         self._checks = PolicyChecks(dict)
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/connect/intentions",
-                self._list,
-                query=(*READ, "filter"),
-                summary="List intentions, highest precedence first",
-                answer=list[answers.Intention],
-            ),
-            Route(
-                "POST",
-                "/v1/connect/intentions",
-                self._create,
-                body=_FIELDS,
-                summary="Create an intention with an ID (deprecated)",
-                answer=answers.Created,
-                headers=(WARNING,),
-            ),
-            Route(
-                "GET",
-                "/v1/connect/intentions/exact",
-                self._get_exact,
-                query=(*READ, *_PAIR),
-                summary="Read the intention for a source and destination",
-                answer=answers.Intention,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/connect/intentions/exact",
-                self._put_exact,
-                query=_PAIR,
-                body=_FIELDS,
-                summary="Create or update the intention for a source and destination",
-                answer=bool,
-                headers=(WARNING,),
-            ),
-            Route(
-                "DELETE",
-                "/v1/connect/intentions/exact",
-                self._delete_exact,
-                query=_PAIR,
-                summary="Delete the intention for a source and destination",
-                answer=bool,
-            ),
-            Route(
-                "GET",
-                "/v1/connect/intentions/match",
-                self._match,
-                query=(*READ, "by", "name"),
-                summary="List the intentions that match each name, highest precedence first",
-                answer=dict[str, list[answers.Intention]],
-            ),
-            Route(
-                "GET",
-                "/v1/connect/intentions/check",
-                self._check,
-                query=(*READ, *_PAIR, "source-type"),
-                summary="Check whether intentions allow a connection from the source to the destination",
-                answer=IntentionCheck,
-            ),
-            Route(
-                "GET",
-                "/v1/connect/intentions/:id",
-                self._get_by_id,
-                query=READ,
-                summary="Read an intention by ID (deprecated)",
-                answer=answers.Intention,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "PUT",
-                "/v1/connect/intentions/:id",
-                self._put_by_id,
-                body=_FIELDS,
-                summary="Replace an intention by ID (deprecated)",
-                answer=answers.Created,
-                others=(NOT_FOUND,),
-                headers=(WARNING,),
-            ),
-            Route(
-                "DELETE",
-                "/v1/connect/intentions/:id",
-                self._delete_by_id,
-                summary="Delete an intention by ID (deprecated)",
-                answer=bool,
-                others=(NOT_FOUND,),
-            ),
-        )
-
+    @route(
+        "GET /v1/connect/intentions",
+        "List intentions, highest precedence first",
+        readable("intention"),
+        query=(*READ, "filter"),
+        answer=list[answers.Intention],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListIntentions(), intention_shape, "intention")
 
+    @route(
+        "GET /v1/connect/intentions/exact",
+        "Read the intention for a source and destination",
+        by_servers("intention", "read"),
+        query=(*READ, *_PAIR),
+        answer=answers.Intention,
+        others=(NOT_FOUND,),
+    )
     async def _get_exact(self, request: ApiRequest) -> ApiResponse:
         source, destination = _pair(request)
         intention, result = await self._read(request, GetIntention(source, destination))
@@ -168,16 +91,40 @@ class IntentionsApi(StateFamily):
             return result.not_found(_NOT_FOUND)
         return result.response(intention_shape(intention))
 
+    @route(
+        "PUT /v1/connect/intentions/exact",
+        "Create or update the intention for a source and destination",
+        by_servers("intention", "write"),
+        precheck=Precheck(("intention",), _deny_intention),
+        query=_PAIR,
+        body=_FIELDS,
+        answer=bool,
+        headers=(WARNING,),
+    )
     async def _put_exact(self, request: ApiRequest) -> ApiResponse:
         source, destination = _pair(request)
         intention = self._intention(Fields(request.json(), _FIELDS), source, destination)
         is_written, warnings = await self._upsert(request, intention)
         return json_response(is_written, headers=warnings)
 
+    @route(
+        "DELETE /v1/connect/intentions/exact",
+        "Delete the intention for a source and destination",
+        by_servers("intention", "write"),
+        query=_PAIR,
+        answer=bool,
+    )
     async def _delete_exact(self, request: ApiRequest) -> ApiResponse:
         source, destination = _pair(request)
         return json_response(require_applied(await self._backend(request).apply(IntentionDelete(source, destination))))
 
+    @route(
+        "GET /v1/connect/intentions/check",
+        "Check whether intentions allow a connection from the source to the destination",
+        by_servers("service", "read"),
+        query=(*READ, *_PAIR, "source-type"),
+        answer=IntentionCheck,
+    )
     async def _check(self, request: ApiRequest) -> ApiResponse:
         label, destination = _pair(request)
         name, origin = split_label(label)
@@ -208,6 +155,13 @@ class IntentionsApi(StateFamily):
             await self._backend(request).read(permission, replace(options, min_index=0))
         return answer.value, ReadResult(answer.meta, options)
 
+    @route(
+        "GET /v1/connect/intentions/match",
+        "List the intentions that match each name, highest precedence first",
+        by_servers("intention", "read"),
+        query=(*READ, "by", "name"),
+        answer=dict[str, list[answers.Intention]],
+    )
     async def _match(self, request: ApiRequest) -> ApiResponse:
         by, names = request.params.get("by"), request.params.all("name")
         if not by:
@@ -231,6 +185,15 @@ class IntentionsApi(StateFamily):
 
     # The deprecated endpoints
 
+    @route(
+        "POST /v1/connect/intentions",
+        "Create an intention with an ID (deprecated)",
+        by_servers("intention", "write"),
+        precheck=Precheck.named("intention", "DestinationName"),
+        body=_FIELDS,
+        answer=answers.Created,
+        headers=(WARNING,),
+    )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _FIELDS)
         if fields.text("ID"):
@@ -244,11 +207,29 @@ class IntentionsApi(StateFamily):
         _, warnings = await self._upsert(request, intention)
         return json_response({"ID": intention_id}, headers=warnings)
 
+    @route(
+        "GET /v1/connect/intentions/:id",
+        "Read an intention by ID (deprecated)",
+        readable("intention"),
+        query=READ,
+        answer=answers.Intention,
+        others=(NOT_FOUND,),
+    )
     async def _get_by_id(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListIntentions())
         intention = _with_id(rows, request.captures["id"])
         return result.not_found(_NOT_FOUND) if intention is None else result.response(intention_shape(intention))
 
+    @route(
+        "PUT /v1/connect/intentions/:id",
+        "Replace an intention by ID (deprecated)",
+        by_handler("intention", "write"),
+        precheck=Precheck.any_of("intention"),
+        body=_FIELDS,
+        answer=answers.Created,
+        others=(NOT_FOUND,),
+        headers=(WARNING,),
+    )
     async def _put_by_id(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json(), _FIELDS)
         rows = await self._agents_own.read(ListIntentions(), ReadOptions())
@@ -270,6 +251,13 @@ class IntentionsApi(StateFamily):
                 require_applied(await self._backend(request).apply(IntentionDelete(row.source, row.destination)))
         return json_response({"ID": intention_id}, headers=warnings)
 
+    @route(
+        "DELETE /v1/connect/intentions/:id",
+        "Delete an intention by ID (deprecated)",
+        by_handler("intention", "write"),
+        answer=bool,
+        others=(NOT_FOUND,),
+    )
     async def _delete_by_id(self, request: ApiRequest) -> ApiResponse:
         rows = await self._agents_own.read(ListIntentions(), ReadOptions())
         old = _to_change(rows.value, request.captures["id"], "delete")
@@ -357,7 +345,10 @@ def _require_default(namespace: str, what: str) -> None:
 
 
 def _duplicate(source: str, destination: str) -> Refused:
-    return Refused(f"duplicate intention found: an intention from {source!r} to {destination!r} already exists")
+    return Refused(
+        f"duplicate intention found: an intention from {source!r} to {destination!r} already exists",
+        code=Code.ALREADY_EXISTS,
+    )
 
 
 def _with_id(rows: Sequence[Intention], intention_id: str) -> Intention | None:
@@ -377,5 +368,5 @@ def _to_change(rows: Sequence[Intention], intention_id: str, verb: str) -> Inten
     except InvalidRequest as error:
         raise Refused(f"Intention lookup failed: {error}") from None
     if found is None:
-        raise Refused(f"Cannot {verb} non-existent intention: '{intention_id}'")
+        raise Refused(f"Cannot {verb} non-existent intention: '{intention_id}'", code=Code.INTENTION_NOT_FOUND)
     return found

@@ -8,15 +8,17 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.service_mesh.resource_writes import LARGE_READS, packed_within_limit, stored_by_name
 from agent.definitions.manifest_text import as_json
 from agent.definitions.resources import TEXT_BYTES_MAX, read_resources
-from agent.http.request import READ, ApiRequest, ApiResponse, Route, json_response, require_applied
+from agent.http.permission import by_agent
+from agent.http.request import READ, ApiRequest, ApiResponse, json_response, require_applied
 from agent.sidecars.chain_check import check_apply
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
-from mesh.errors import InvalidRequest, MeshError, Refused, TooNew
+from mesh.errors import Code, InvalidRequest, MeshError, Refused, TooNew
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.ownership import OWNER_KEY, owner_of, require_owner
@@ -75,27 +77,13 @@ class OwnersApi(StateFamily):
         super().__init__(backend, datacenter)
         self._runtime = runtime
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "GET",
-                "/v1/owners/:owner",
-                self._list,
-                query=READ,
-                summary="List the resources and config entries of an owner; the index covers those of all owners",
-                answer=list[OwnedEntry],
-            ),
-            Route(
-                "PUT",
-                "/v1/owners/:owner",
-                self._put,
-                body_bytes_max=TEXT_BYTES_MAX,
-                body=(),
-                summary="Change an owner's entries: a list of `Kind`, `Name`, `Meta` and, except to delete, `Manifest`",
-                answer=list[OwnedResult],
-            ),
-        )
-
+    @route(
+        "GET /v1/owners/:owner",
+        "List the resources and config entries of an owner; the index covers those of all owners",
+        by_agent("mesh", "read"),
+        query=READ,
+        answer=list[OwnedEntry],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         owner = request.capture("owner", "Missing owner")
         options = await self._when_any_changed(request, _QUERIES)
@@ -103,6 +91,14 @@ class OwnersApi(StateFamily):
         found = [_shape(entry) for answer in answers for entry in answer.value if owner_of(entry) == owner]
         return ReadResult.of_all((answer.meta for answer in answers), options).response(found)
 
+    @route(
+        "PUT /v1/owners/:owner",
+        "Change an owner's entries: a list of `Kind`, `Name`, `Meta` and, except to delete, `Manifest`",
+        by_agent("mesh", "write"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        body=(),
+        answer=list[OwnedResult],
+    )
     async def _put(self, request: ApiRequest) -> ApiResponse:
         owner = _owner(request)
         parsed = await trio.to_thread.run_sync(
@@ -178,7 +174,7 @@ def _parsed(body: bytes, owner: str) -> list[_Change | str]:
 def _change(position: int, given: OwnedChange, owner: str) -> _Change | str:
     named = ConfigEntry(given.kind, given.name)
     if given.kind != RESOURCE and given.kind not in CONFIG_KINDS:
-        raise InvalidRequest(f"invalid config entry kind: {given.kind[:64]}")
+        raise InvalidRequest(f"invalid config entry kind: {given.kind[:64]}", code=Code.UNKNOWN_KIND)
     if given.manifest is None:
         return _Change(position, named, is_deletion=True)
     try:

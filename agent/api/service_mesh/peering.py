@@ -1,15 +1,16 @@
 """/v1/peering: tokens, and the peerings with other clusters."""
 
 import contextlib
-from collections.abc import Sequence
 from typing import Final, NotRequired, TypedDict
 
 import trio
 
 from agent.api.common import answers
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import rfc3339
-from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, Route, json_response
+from agent.http.permission import Precheck, by_servers, readable
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from agent.rpc.failures import is_unknown_to_server
 from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
@@ -91,45 +92,14 @@ class PeeringApi(StateFamily):
         super().__init__(backend, datacenter)
         self._servers = backend
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "POST",
-                "/v1/peering/token",
-                self._generate_token,
-                body=_TOKEN_FIELDS,
-                summary="Generate a token with which another cluster establishes a peering",
-                answer=GeneratedToken,
-            ),
-            Route(
-                "POST",
-                "/v1/peering/establish",
-                self._establish,
-                body=_ESTABLISH_FIELDS,
-                summary="Establish a peering with another cluster's token",
-                answer=Established,
-            ),
-            Route(
-                "GET",
-                "/v1/peering/:name",
-                self._get,
-                query=READ,
-                summary="Read a peering",
-                answer=PeeringRow,
-                others=(NOT_FOUND,),
-            ),
-            Route("DELETE", "/v1/peering/:name", self._delete, summary="Delete a peering and its imported services"),
-            Route("GET", "/v1/peerings", self._list, query=READ, summary="List peerings", answer=list[PeeringRow]),
-            Route(
-                "GET",
-                "/v1/internal/ui/exported-services",
-                self._exported,
-                query=(*READ, "peer"),
-                summary="List the names of the services that are exported to a peer",
-                answer=list[ExportedName],
-            ),
-        )
-
+    @route(
+        "POST /v1/peering/token",
+        "Generate a token with which another cluster establishes a peering",
+        by_servers("peering", "write"),
+        precheck=Precheck.unnamed("peering"),
+        body=_TOKEN_FIELDS,
+        answer=GeneratedToken,
+    )
     async def _generate_token(self, request: ApiRequest) -> ApiResponse:
         fields = _fields(request, _TOKEN_FIELDS, "generating a new peering token", "PeerName")
         call = GenerateTokenCall(
@@ -137,26 +107,51 @@ class PeeringApi(StateFamily):
         )
         return json_response({"PeeringToken": await self._servers.on_behalf(request.token).ask(call)})
 
+    @route(
+        "POST /v1/peering/establish",
+        "Establish a peering with another cluster's token",
+        by_servers("peering", "write"),
+        precheck=Precheck.unnamed("peering"),
+        body=_ESTABLISH_FIELDS,
+        answer=Established,
+    )
     async def _establish(self, request: ApiRequest) -> ApiResponse:
         fields = _fields(request, _ESTABLISH_FIELDS, "establishing a peering", "PeerName", "PeeringToken")
         call = EstablishCall(fields.text("PeerName"), fields.text("PeeringToken"), fields.text_map("Meta"))
         await self._servers.on_behalf(request.token).ask(call)
         return json_response({})
 
+    @route("DELETE /v1/peering/:name", "Delete a peering and its imported services", by_servers("peering", "write"))
     async def _delete(self, request: ApiRequest) -> ApiResponse:
         call = DeletePeeringCall(request.capture("name", "Must specify a name to fetch."))
         await self._servers.on_behalf(request.token).ask(call)
         return ApiResponse(200)
 
+    @route(
+        "GET /v1/peering/:name",
+        "Read a peering",
+        by_servers("peering", "read"),
+        query=READ,
+        answer=PeeringRow,
+        others=(NOT_FOUND,),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Must specify a name to fetch.")
         rows, result = await self._rows(request, name)
         return result.response(rows[0]) if rows else result.not_found(f'Peering not found for "{name}"')
 
+    @route("GET /v1/peerings", "List peerings", by_servers("peering", "read"), query=READ, answer=list[PeeringRow])
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._rows(request, "")
         return result.response(rows)
 
+    @route(
+        "GET /v1/internal/ui/exported-services",
+        "List the names of the services that are exported to a peer",
+        readable("peering"),
+        query=(*READ, "peer"),
+        answer=list[ExportedName],
+    )
     async def _exported(self, request: ApiRequest) -> ApiResponse:
         if not (name := request.params.get("peer")):
             raise Refused("must provide PeerName")

@@ -25,12 +25,14 @@ from agent.analysis.team_view import own_findings, with_all_resources
 from agent.analysis.undefined_subsets import undefined_subsets
 from agent.analysis.url_explanation import explain_url, with_gateways
 from agent.analysis.workloads import MemberTags
+from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily, filtered_header
 from agent.api.common.warnings import log_notices
 from agent.api.service_mesh.resource_writes import LARGE_READS, packed_within_limit, stored_by_name
 from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.resources import TEXT_BYTES_MAX, Accepted, Reading, name_of, read_resources
+from agent.http.permission import Need, Permission, Precheck, by_handler
 from agent.http.request import (
     FILTERED_HEADER,
     NOT_FOUND,
@@ -38,7 +40,6 @@ from agent.http.request import (
     Answer,
     ApiRequest,
     ApiResponse,
-    Route,
     json_response,
     require_applied,
 )
@@ -47,7 +48,7 @@ from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
 from mesh.acl.entries import require_write
-from mesh.errors import ConfigError, InvalidRequest, NotFound, PermissionDenied, Refused
+from mesh.errors import Code, ConfigError, InvalidRequest, NotFound, PermissionDenied, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.gateways.resource_access import may_manage, may_manage_service, require_operator, require_resources
 from mesh.model.command import EntriesApply
@@ -145,6 +146,9 @@ class RequestExplanation(TypedDict):
     RemotePaths: tuple[RemotePath, ...]
 
 
+_WRITE_PRECHECK = Precheck(("mesh", "service", "intention"), lambda rights, _: rights.require("mesh", "write"))
+
+
 class ResourcesApi(StateFamily):
     """The resource endpoints. An apply is atomic."""
 
@@ -172,87 +176,17 @@ class ResourcesApi(StateFamily):
         self._runtime = runtime
         self._default_allow = default_allow
 
-    def routes(self) -> Sequence[Route]:
-        return (
-            Route(
-                "PUT",
-                "/v1/resources",
-                self._put,
-                body_bytes_max=TEXT_BYTES_MAX,
-                query=("dry-run", "warn-only", "cas"),
-                body=(),
-                summary="Apply YAML or JSON manifests atomically; if one is invalid, none is applied",
-                answer=AppliedResources,
-                others=(_CHANGED_MEANWHILE,),
-            ),
-            Route(
-                "DELETE",
-                "/v1/resources",
-                self._delete,
-                body_bytes_max=TEXT_BYTES_MAX,
-                query=("dry-run", "cas"),
-                body=(),
-                summary="Delete the resources named in YAML or JSON manifests",
-                answer=AppliedResources,
-                others=(_CHANGED_MEANWHILE,),
-            ),
-            Route(
-                "GET",
-                "/v1/resources",
-                self._list,
-                query=(*READ, "kind", "namespace"),
-                summary="List resources with their original manifests",
-                answer=list[StoredResource],
-            ),
-            Route(
-                "POST",
-                "/v1/resources/analysis",
-                self._analyse,
-                body_bytes_max=TEXT_BYTES_MAX,
-                body=(),
-                summary="Find configuration that cannot take effect, including any manifests in the body",
-                answer=list[AnalysisFinding],
-                headers=(FILTERED_HEADER,),
-            ),
-            Route(
-                "POST",
-                "/v1/resources/changes",
-                self._changes,
-                body_bytes_max=TEXT_BYTES_MAX,
-                body=(),
-                summary="Describe how the manifests in the body would change traffic",
-                answer=tuple[TrafficChange, ...],
-            ),
-            Route(
-                "POST",
-                "/v1/resources/explanation",
-                self._explain,
-                body_bytes_max=TEXT_BYTES_MAX,
-                query=("source", "destination", "method", "path", "header", "port", "sni", "url", "client"),
-                body=(),
-                summary="Explain how a request is routed and authorized, including any manifests in the body",
-                answer=RequestExplanation,
-            ),
-            Route(
-                "GET",
-                "/v1/resources/:name",
-                self._get,
-                query=READ,
-                summary="Read a resource by kind/namespace/name",
-                answer=StoredResource,
-                others=(NOT_FOUND,),
-            ),
-            Route(
-                "DELETE",
-                "/v1/resources/:name",
-                self._delete_one,
-                query=("cas",),
-                summary="Delete a resource by kind/namespace/name",
-                answer=bool,
-                others=(NOT_FOUND,),
-            ),
-        )
-
+    @route(
+        "PUT /v1/resources",
+        "Apply YAML or JSON manifests atomically; if one is invalid, none is applied",
+        by_handler("mesh", "write"),  # service:write is enough for a team's own: see `mesh.gateways.resource_access`
+        precheck=_WRITE_PRECHECK,
+        body_bytes_max=TEXT_BYTES_MAX,
+        query=("dry-run", "warn-only", "cas"),
+        body=(),
+        answer=AppliedResources,
+        others=(_CHANGED_MEANWHILE,),
+    )
     async def _put(self, request: ApiRequest) -> ApiResponse:
         is_lenient, cas_index = request.params.flag("warn-only"), request.params.unsigned("cas")
         reading = await _read(_admitted_body(request))
@@ -324,6 +258,17 @@ class ResourcesApi(StateFamily):
         notes |= await self._route_notes(request, entries)  # these are about other kinds
         return [_stored(one, document_of(one), notes.get(name_of(one.kind, one.name), ())) for one in entries]
 
+    @route(
+        "DELETE /v1/resources",
+        "Delete the resources named in YAML or JSON manifests",
+        by_handler("mesh", "write"),
+        precheck=_WRITE_PRECHECK,
+        body_bytes_max=TEXT_BYTES_MAX,
+        query=("dry-run", "cas"),
+        body=(),
+        answer=AppliedResources,
+        others=(_CHANGED_MEANWHILE,),
+    )
     async def _delete(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
         reading = await _read(_admitted_body(request), names_only=True)
@@ -344,7 +289,17 @@ class ResourcesApi(StateFamily):
         }
         return json_response(answer)
 
+    @route(
+        "POST /v1/resources/explanation",
+        "Explain how a request is routed and authorized, including any manifests in the body",
+        by_handler("mesh", "read"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        query=("source", "destination", "method", "path", "header", "port", "sni", "url", "client"),
+        body=(),
+        answer=RequestExplanation,
+    )
     async def _explain(self, request: ApiRequest) -> ApiResponse:
+        backend, proposed = await self._to_analyze(request)
         params = request.params
         source, destination = params.get("source"), params.get("destination")
         url, client = params.get("url") or "", params.get("client") or ""
@@ -358,7 +313,6 @@ class ResourcesApi(StateFamily):
         method, path, port = params.get("method") or "GET", params.get("path") or "/", params.get("port") or ""
         if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
             raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
-        backend, proposed = await self._to_analyze(request)
         _require_own_service(request, "" if url else _catalog_name(destination))
         asked = ExplainedRequest(source, destination, method, path, headers, port, params.get("sni") or "", url, client)
         explainer = partial(explain, backend, gather=self._gather)
@@ -406,10 +360,27 @@ class ResourcesApi(StateFamily):
         }
         return json_response(answer)
 
+    @route(
+        "POST /v1/resources/changes",
+        "Describe how the manifests in the body would change traffic",
+        by_handler("mesh", "read"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        body=(),
+        answer=tuple[TrafficChange, ...],
+    )
     async def _changes(self, request: ApiRequest) -> ApiResponse:
         backend, proposed = await self._to_analyze(request)
         return json_response(await traffic_changes(backend, proposed, datacenter=self._datacenter))
 
+    @route(
+        "POST /v1/resources/analysis",
+        "Find configuration that cannot take effect, including any manifests in the body",
+        by_handler("mesh", "read"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        body=(),
+        answer=list[AnalysisFinding],
+        headers=(FILTERED_HEADER,),
+    )
     async def _analyse(self, request: ApiRequest) -> ApiResponse:
         backend, proposed = await self._to_analyze(request)
         findings = await analyse(backend, proposed, datacenter=self._datacenter)
@@ -436,6 +407,14 @@ class ResourcesApi(StateFamily):
         await self._stored_for_team(request, proposed, is_deletion=False)
         return with_all_resources(self._backend(request), self._agents_own), proposed
 
+    @route(
+        "DELETE /v1/resources/:name",
+        "Delete a resource by kind/namespace/name",
+        Permission((Need("mesh", "write"),), "local handler"),
+        query=("cas",),
+        answer=bool,
+        others=(NOT_FOUND,),
+    )
     async def _delete_one(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
         entry = await self._found(request, request.captures["name"])
@@ -492,6 +471,13 @@ class ResourcesApi(StateFamily):
             _require_unowned(current.get(_key(accepted.entry)))
         return current
 
+    @route(
+        "GET /v1/resources",
+        "List resources with their original manifests",
+        Permission((Need("mesh", "read"),), "local handler", "less"),
+        query=(*READ, "kind", "namespace"),
+        answer=list[StoredResource],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         if _reads_own(request):
             entries, result = await self._read_own(request)
@@ -504,13 +490,21 @@ class ResourcesApi(StateFamily):
         ]
         return result.response(await self._shown(request, wanted))
 
+    @route(
+        "GET /v1/resources/:name",
+        "Read a resource by kind/namespace/name",
+        Permission((Need("mesh", "read"),), "local handler"),
+        query=READ,
+        answer=StoredResource,
+        others=(NOT_FOUND,),
+    )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         name = request.captures["name"]
         if own := await self._own(request, name):
             return own[1].response((await self._shown(request, (own[0],)))[0])
         entry, result = await self._read(request, GetConfigEntry(RESOURCE, name))
         if entry is None:
-            return result.not_found(_missing(name))
+            return result.not_found(_missing(name), Code.RESOURCE_NOT_FOUND)
         return result.response((await self._shown(request, (entry,)))[0])
 
     async def _read_own(self, request: ApiRequest) -> tuple[tuple[ConfigEntry, ...], ReadResult]:
@@ -530,7 +524,7 @@ class ResourcesApi(StateFamily):
         options = request.read_options()
         answer = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
         if answer.value is None:
-            raise NotFound(_missing(name))
+            raise NotFound(_missing(name), code=Code.RESOURCE_NOT_FOUND)
         if not may_manage(request.rights, document_of(answer.value)):
             return None
         return answer.value, ReadResult(answer.meta, options)
@@ -540,7 +534,7 @@ class ResourcesApi(StateFamily):
             return own[0]
         entry = (await self._backend(request).read(GetConfigEntry(RESOURCE, name), ReadOptions())).value
         if entry is None:
-            raise NotFound(_missing(name))
+            raise NotFound(_missing(name), code=Code.RESOURCE_NOT_FOUND)
         return entry
 
 
