@@ -34,6 +34,8 @@ class Code(StrEnum):
     INVALID_SESSION = auto()
     JOIN_FAILED = auto()
     JOIN_REJECTED = auto()
+    JWT_UNKNOWN_ISSUER = auto()
+    JWT_UNKNOWN_KEY = auto()
     NODE_NOT_FOUND = auto()
     NO_LEADER = auto()
     NO_OTHER_VOTER = auto()
@@ -87,6 +89,16 @@ class MeshError(CodedError):
 
 class ConfigError(MeshError):
     """An invalid configuration, which makes the agent exit with status 1. The message names the key, flag or path."""
+
+    path = ""
+
+
+class InvalidField(ConfigError):
+    """An invalid value in a resource or config entry, at a key `path` such as `spec.http[0].route`."""
+
+    def __init__(self, path: str, problem: object, separator: str = ": ") -> None:
+        super().__init__(f"{path}{separator}{problem}")
+        self.path = path
 
 
 class InvalidRequest(MeshError):

@@ -26,7 +26,7 @@ from mesh.acl.method_config import kubernetes_url, method_config
 from mesh.errors import AclDisabled, Code, ConfigError, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.jwt.keys import Key, key_of_pem, read_keys
 from mesh.jwt.rules import KeySource
-from mesh.jwt.tokens import NO_KEY, TokenRefused, verify
+from mesh.jwt.tokens import TokenRefused, verify
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Rejected
 from mesh.state.store import Store
@@ -137,7 +137,7 @@ class Logins:
         try:
             token = verify(bearer.encode(), config.rule, _only(keys, config), now_s)
         except TokenRefused as error:
-            if str(error) != NO_KEY or config.public_keys:
+            if error.code != Code.JWT_UNKNOWN_KEY or config.public_keys:
                 raise
             keys = await self._keys_of(config, older_s=UNKNOWN_KEY_AGAIN_S)
             token = verify(bearer.encode(), config.rule, _only(keys, config), now_s)

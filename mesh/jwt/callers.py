@@ -13,11 +13,11 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from mesh.errors import ConfigError
+from mesh.errors import Code, ConfigError
 from mesh.http.head import NO_CLAIMS, Claims, Headers, RequestHead
 from mesh.jwt.keys import Key, read_keys
 from mesh.jwt.rules import TokenPlace, TokenRule
-from mesh.jwt.tokens import NO_KEY, UNKNOWN_ISSUER, Token, TokenRefused, verify
+from mesh.jwt.tokens import Token, TokenRefused, verify
 from mesh.model.claims import claim_of, values_of
 
 REMEMBERED_BYTES_MAX = 4 * 1024 * 1024  # per cache (valid and rejected JWTs): a few thousand entries
@@ -216,10 +216,10 @@ class Callers:
                 tokens = [verify(token, rule, keys, now_s) for _, _, token in mine]
             except TokenRefused as error:
                 until_s = min(until_s, error.until_s, now_s + REFUSED_S)
-                self.met_unknown_key |= str(error) == NO_KEY
+                self.met_unknown_key |= error.code == Code.JWT_UNKNOWN_KEY
                 if not rule.refuses:
                     problems.append(error)
-                elif refusal is None or str(refusal) == UNKNOWN_ISSUER:
+                elif refusal is None or refusal.code == Code.JWT_UNKNOWN_ISSUER:
                     refusal = error
                 continue
             is_known |= rule.refuses

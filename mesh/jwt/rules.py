@@ -4,7 +4,7 @@ from typing import Literal
 
 import msgspec
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 
 SKEW_S = 60.0  # Envoy's default allowance for clock skew
 HEADERS_UNSEEN = frozenset(
@@ -51,9 +51,9 @@ class TokenRule(msgspec.Struct, frozen=True):
 def check_header_name(name: str, where: str) -> None:
     """Raise ConfigError unless `name` is a valid header for carrying a JWT or a claim."""
     if not name or not name.isascii() or not all(one.isalnum() or one in "!#$%&'*+-.^_`|~" for one in name):
-        raise ConfigError(f"{where}: {name!r} is not a valid header name")
+        raise InvalidField(where, f"{name!r} is not a valid header name")
     if name.lower() in HEADERS_UNSEEN:
-        raise ConfigError(f"{where}: the header {name} is reserved by HTTP; choose another one")
+        raise InvalidField(where, f"the header {name} is reserved by HTTP; choose another one")
 
 
 class KeySource(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from mesh.errors import MeshError
+from mesh.errors import Code, MeshError
 from mesh.jwt.keys import ALGORITHMS, Key
 from mesh.jwt.rules import TokenRule
 
@@ -25,8 +25,8 @@ class TokenRefused(MeshError):
     valid, and is infinite for other errors.
     """
 
-    def __init__(self, text: str, *, status: int = 401, until_s: float = math.inf) -> None:
-        super().__init__(text)
+    def __init__(self, text: str, *, status: int = 401, until_s: float = math.inf, code: str = "") -> None:
+        super().__init__(text, code=code)
         self.status = status
         self.until_s = until_s
 
@@ -51,12 +51,14 @@ def verify(token: bytes, rule: TokenRule, keys: Sequence[Key], now_s: float) -> 
     if not isinstance(algorithm, str):
         raise TokenRefused("Jwt header [alg] field is required and must be a string")
     if algorithm not in ALGORITHMS:
-        raise TokenRefused(NO_KEY if algorithm in _SHARED else "Jwt header [alg] is not supported")
+        if algorithm in _SHARED:
+            raise TokenRefused(NO_KEY, code=Code.JWT_UNKNOWN_KEY)
+        raise TokenRefused("Jwt header [alg] is not supported")
     if "crit" in header:
         raise TokenRefused("Jwt header [crit] asks for what is not supported")
     signature = _decoded(parts[2], "signature")
     if rule.issuer and claims.get("iss") != rule.issuer:
-        raise TokenRefused(UNKNOWN_ISSUER)
+        raise TokenRefused(UNKNOWN_ISSUER, code=Code.JWT_UNKNOWN_ISSUER)
     until_s = _check_times(claims, rule.skew_s, now_s)
     _check_audience(claims, rule.audiences)
     key_id = header.get("kid")
@@ -68,7 +70,7 @@ def verify(token: bytes, rule: TokenRule, keys: Sequence[Key], now_s: float) -> 
     if not keys:
         raise TokenRefused(NO_KEYS)
     if not able:
-        raise TokenRefused(NO_KEY)
+        raise TokenRefused(NO_KEY, code=Code.JWT_UNKNOWN_KEY)
     signed = parts[0] + b"." + parts[1]
     if not any(key.verifies(signed, signature, algorithm) for key in able):
         raise TokenRefused("Jwt verification fails")

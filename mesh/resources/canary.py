@@ -1,6 +1,6 @@
 """The Canary, Mesh's own resource kind. It splits a service's traffic between two subsets, on top of any routes."""
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.resources.schema import Fields, Leaf
 from mesh.traffic.fields import Table
 from mesh.traffic.shift import Shift
@@ -18,9 +18,9 @@ def shift_of(spec: Table) -> Shift:
     old, new = spec.text("from"), spec.text("to")
     for field, subset in (("from", old), ("to", new)):
         if not subset or "." in subset:
-            raise ConfigError(
-                f"spec.{field}: {subset!r} is not a valid subset name; use a name without dots, such as v1"
+            raise InvalidField(
+                f"spec.{field}", f"{subset!r} is not a valid subset name; use a name without dots, such as v1"
             )
     if old == new:
-        raise ConfigError(f"spec.to: `from` and `to` are both {old}; name two different subsets")
+        raise InvalidField("spec.to", f"`from` and `to` are both {old}; name two different subsets")
     return Shift(old, new, spec.number("percent"))

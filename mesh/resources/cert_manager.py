@@ -7,7 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.ca.key_pairs import certificates_pem
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
 from mesh.traffic.fields import Table
 
@@ -143,12 +143,12 @@ def issuer_of(spec: Table) -> Issuer:
     """Parse an Issuer or a ClusterIssuer. Raise ConfigError naming an invalid field."""
     acme = spec.table("acme")
     if _DIRECTORY.fullmatch(acme.text("server")) is None:
-        raise ConfigError("spec.acme.server: the value must be the https:// URL of an ACME directory")
+        raise InvalidField("spec.acme.server", "the value must be the https:// URL of an ACME directory")
     try:
         bundle = base64.b64decode("".join(acme.text("caBundle").split()), validate=True).decode()
         ca_pem = certificates_pem(bundle) if bundle else ""
     except (ValueError, ConfigError):
-        raise ConfigError("spec.acme.caBundle: the value must be PEM certificates in base64") from None
+        raise InvalidField("spec.acme.caBundle", "the value must be PEM certificates in base64") from None
     return Issuer(acme.text("server"), acme.text("email"), ca_pem, acme.text("profile"))
 
 
@@ -159,17 +159,17 @@ def certificate_of(spec: Table) -> Certificate:
         fields["spec.commonName"] = spec.text("commonName")
     for field, name in fields.items():
         if problem := name_problem(name.lower()):
-            raise ConfigError(f"{field}: {problem}")
+            raise InvalidField(field, problem)
     names = tuple(sorted({name.lower() for name in fields.values()}))
     if not 0 < len(names) <= NAMES_MAX:
-        raise ConfigError(f"spec.dnsNames: list from 1 to {NAMES_MAX} host names")
+        raise InvalidField("spec.dnsNames", f"list from 1 to {NAMES_MAX} host names")
     if problem := secret_name_problem(spec.text("secretName")):
-        raise ConfigError(f"spec.secretName: {problem}")
+        raise InvalidField("spec.secretName", problem)
     key, issuer = spec.table("privateKey"), spec.table("issuerRef")
     size = key.integer("size")
     key_type = _KEY_TYPES.get((key.text("algorithm") or ("RSA" if size >= 1024 else "ECDSA"), size))
     if key_type is None:
-        raise ConfigError("spec.privateKey.size: use 256 or 384 with ECDSA, and 2048, 3072 or 4096 with RSA")
+        raise InvalidField("spec.privateKey.size", "use 256 or 384 with ECDSA, and 2048, 3072 or 4096 with RSA")
     return Certificate(
         spec.text("secretName"),
         names,

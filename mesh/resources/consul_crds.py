@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.model.config_entry import SERVICE_INTENTIONS
 from mesh.model.intention import WILDCARD
 from mesh.names import qualified_name
@@ -73,16 +73,16 @@ def applied_entry(manifest: Mapping[str, Any], namespace: str = "") -> tuple[Jso
         advice = _ADVICE.get(kind, f"the supported kinds of {GROUP} are {', '.join(ENTRY_KINDS)}")
         raise ConfigError(f"{kind} is not supported: {advice}")
     if manifest["apiVersion"] != f"{GROUP}/{VERSION}":
-        raise ConfigError(f"apiVersion: {manifest['apiVersion']} is not {GROUP}/{VERSION}")
+        raise InvalidField("apiVersion", f"{manifest['apiVersion']} is not {GROUP}/{VERSION}")
     if unknown := sorted(manifest.keys() - set(_TOP)):
         raise ConfigError(f"{unknown[0]!r}: unknown field; valid fields are {', '.join(_TOP)}")
     if not isinstance(metadata, Mapping) or not isinstance(metadata.get("name"), str) or not isinstance(spec, Mapping):
         raise ConfigError("the resource needs `metadata.name`, and its `spec` must be an object")
     own = str(metadata.get("namespace") or namespace or DEFAULT_NAMESPACE)
     if not _LABEL.fullmatch(own):
-        raise ConfigError(f"metadata.namespace: {own!r} is not a valid namespace")
+        raise InvalidField("metadata.namespace", f"{own!r} is not a valid namespace")
     if namespace not in ("", own):
-        raise ConfigError(f"metadata.namespace: {own} does not match -n {namespace}; change one of them")
+        raise InvalidField("metadata.namespace", f"{own} does not match -n {namespace}; change one of them")
     is_mesh_wide = own in _CATALOG_NAMESPACES or not kind.startswith("Service")
     entry = config_entry_of(kind, metadata["name"], own, spec, is_mesh_wide=is_mesh_wide, is_confined=False)
     note = f"a service `NAME` in this resource means `NAME_{own}`; remove its namespace to use the names as they are"
@@ -99,7 +99,7 @@ def config_entry_of(
     """
     body: Json = copy.deepcopy(dict(spec))
     if reserved := sorted(key for key in body if key.replace("_", "").lower() in ("kind", "name", "meta")):
-        raise ConfigError(f"spec.{reserved[0]}: unknown field")
+        raise InvalidField(f"spec.{reserved[0]}", "unknown field")
     home = DEFAULT_NAMESPACE if is_mesh_wide else namespace
     entry_name = name
     if kind.startswith("Service"):
@@ -118,9 +118,10 @@ def config_entry_of(
         *steps, field = path.split(".")
         for where, reference in _objects_at(body, steps, "spec"):
             if kind == "TerminatingGateway" and reference.pop("secretRef", None):
-                raise ConfigError(
-                    f"{where}.secretRef: Mesh does not watch this Secret; remove the field, and keep the files of "
-                    "`caFile`, `certFile` and `keyFile`"
+                raise InvalidField(
+                    f"{where}.secretRef",
+                    "Mesh does not watch this Secret; remove the field, and keep the files of "
+                    "`caFile`, `certFile` and `keyFile`",
                 )
             _qualify(reference, field, name if field == "service" else "", home, where)
     return {"Kind": ENTRY_KINDS[kind], "Name": entry_name, **body}
@@ -128,7 +129,7 @@ def config_entry_of(
 
 def _destination(given: object, home: str) -> tuple[str, str]:
     if not isinstance(given, dict) or not isinstance(given.get("name"), str) or given.keys() - {"name", "namespace"}:
-        raise ConfigError("spec.destination: it must have a `name`, and may have a `namespace`")
+        raise InvalidField("spec.destination", "it must have a `name`, and may have a `namespace`")
     is_all = given["name"] == WILDCARD and home == DEFAULT_NAMESPACE
     return given["name"], str(given.get("namespace") or (WILDCARD if is_all else home))
 
@@ -137,7 +138,7 @@ def _qualify(reference: Json, field: str, own_name: str, home: str, where: str) 
     """Replace a reference's name and namespace with the qualified name. Without a name it means `own_name`."""
     # The decoder of entries ignores case, so another spelling would name a service that is not qualified.
     if misspelled := [key for key in reference if key != field and key.replace("_", "").lower() == field]:
-        raise ConfigError(f"{where}.{misspelled[0]}: unknown field; write `{field}`")
+        raise InvalidField(f"{where}.{misspelled[0]}", f"unknown field; write `{field}`")
     if reference.get("partition") in ("", DEFAULT_NAMESPACE):
         del reference["partition"]
     namespace = str(reference.pop("namespace", None) or "")
@@ -147,8 +148,8 @@ def _qualify(reference: Json, field: str, own_name: str, home: str, where: str) 
 
 def _qualified(name: str, namespace: str, where: str) -> str:
     if (name == WILDCARD) != (namespace == WILDCARD):
-        raise ConfigError(
-            f"{where}: `*` stands for all services of all namespaces; name each service, or use an AuthorizationPolicy"
+        raise InvalidField(
+            where, "`*` stands for all services of all namespaces; name each service, or use an AuthorizationPolicy"
         )
     return name if name == WILDCARD else qualified_name(name, namespace)
 
@@ -161,7 +162,7 @@ def _objects_at(value: object, steps: list[str], where: str) -> Iterator[tuple[s
         for number, item in enumerate(value):
             yield from _objects_at(item, steps[1:], f"{where}[{number}]")
     elif not isinstance(value, dict):
-        raise ConfigError(f"{where}: the value has the wrong type")
+        raise InvalidField(where, "the value has the wrong type")
     elif not steps:
         yield where, value
     else:
@@ -169,4 +170,4 @@ def _objects_at(value: object, steps: list[str], where: str) -> Iterator[tuple[s
             if steps[0] in ("*", key):
                 yield from _objects_at(member, steps[1:], f"{where}.{key}")
             elif key.replace("_", "").lower() == steps[0].lower():
-                raise ConfigError(f"{where}.{key}: unknown field; write `{steps[0]}`")
+                raise InvalidField(f"{where}.{key}", f"unknown field; write `{steps[0]}`")

@@ -1,6 +1,6 @@
 """The limit on routing resources that multiply: every rule is copied for each host and each exported namespace."""
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.resources.document import Document
 from mesh.resources.istio.destination_rule import added_policies
 from mesh.traffic.expansion import DESTINATIONS_MAX
@@ -31,9 +31,10 @@ def _added(document: Document, hosts: str, rules: str, matches: str, destination
     copies = _length(document.spec, hosts) * _length(document.spec, "exportTo")
     size = copies * sum(matched * targets for matched, targets in counts)
     if size > DESTINATIONS_MAX:
-        raise ConfigError(
-            f"spec.{rules}: the {hosts}, matches and destinations multiply to {size}, more than the limit of "
-            f"{DESTINATIONS_MAX}; split the resource"
+        raise InvalidField(
+            f"spec.{rules}",
+            f"the {hosts}, matches and destinations multiply to {size}, more than the limit of "
+            f"{DESTINATIONS_MAX}; split the resource",
         )
     return size - sum(map(max, counts))
 

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import astuple, replace
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.resources.document import MESH_CONFIG, UNREADABLE, Document
 from mesh.resources.istio import telemetry
@@ -207,5 +207,5 @@ def _modes_at(spec: Table) -> dict[str, MtlsMode] | None:
     given = {port: one.text("mode") for port, one in spec.named_tables("portLevelMtls").items()}
     for port in given:
         if not port.isdecimal():
-            raise ConfigError(f"spec.portLevelMtls.{port}: {port} is not a port number")
+            raise InvalidField(f"spec.portLevelMtls.{port}", f"{port} is not a port number")
     return {port: _MODES[mode] for port, mode in given.items() if mode in _MODES} or None

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.model.destinations import remote_label, split_label
 from mesh.names import ServiceRef, fold, qualified_name, short_name, split_qualified_name
 from mesh.traffic.external_hosts import canonical_host, host_label, is_host_name
@@ -85,8 +85,8 @@ def service_of(host: str, where: str) -> tuple[str, str]:
     name, *rest = host.rstrip(".").split(".")
     is_service = not rest or tuple(rest[1:]) in (CLUSTER_DOMAIN[:1], CLUSTER_DOMAIN)
     if not is_service or not name or "*" in host or "/" in host or "" in rest:
-        raise ConfigError(
-            f"{where}: {host!r} is not a mesh service host; use the service name or name.namespace.svc.cluster.local"
+        raise InvalidField(
+            where, f"{host!r} is not a mesh service host; use the service name or name.namespace.svc.cluster.local"
         )
     return name, rest[0] if rest else ""
 

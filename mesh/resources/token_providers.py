@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.authz.rules import SourceRule, claims_in
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.jwt.keys import read_keys
 from mesh.jwt.rules import (
     USUAL_PLACES,
@@ -75,12 +75,16 @@ def _remote(remote: Table) -> KeySource:
     cluster, retry = remote.table("JWKSCluster"), remote.table("RetryPolicy").table("RetryPolicyBackOff")
     kind, certificates = cluster.text("DiscoveryType"), cluster.table("TLSCertificates")
     if kind not in ("", "STRICT_DNS", "LOGICAL_DNS"):
-        raise ConfigError(f"{cluster.where}.DiscoveryType: only STRICT_DNS and LOGICAL_DNS are supported")
+        raise InvalidField(f"{cluster.where}.DiscoveryType", "only STRICT_DNS and LOGICAL_DNS are supported")
     if "CaCertificateProviderInstance" in certificates:
-        raise ConfigError(f"{certificates.where}.CaCertificateProviderInstance is not supported; use TrustedCA")
+        raise InvalidField(
+            f"{certificates.where}.CaCertificateProviderInstance", "is not supported; use TrustedCA", " "
+        )
     trusted = certificates.table("TrustedCA")
     if trusted.text("EnvironmentVariable"):
-        raise ConfigError(f"{trusted.where}.EnvironmentVariable is not supported; use Filename or InlineString")
+        raise InvalidField(
+            f"{trusted.where}.EnvironmentVariable", "is not supported; use Filename or InlineString", " "
+        )
     retry_s = retry.duration_s("BaseInterval") or _USUAL.retry_s
     return KeySource(
         url=_address(remote.text("URI"), f"{remote.where}.URI"),
@@ -98,7 +102,7 @@ def _location(location: Table) -> TokenPlace:
         if field in location:
             place = location.table(field)
             return _place(kind, place.text("Name"), place.text("ValuePrefix"), f"{place.where}.Name")
-    raise ConfigError(f"{location.where} needs one of Header, QueryParam or Cookie")
+    raise InvalidField(location.where, "needs one of Header, QueryParam or Cookie", " ")
 
 
 _Kind = Literal["header", "query", "cookie"]
@@ -209,7 +213,7 @@ def authentication_of(document: Document) -> Authentication:
 
 def _jwt_rule(rule: Table) -> Provider:
     if not rule.text("issuer"):
-        raise ConfigError(f"{rule.where}.issuer is empty")
+        raise InvalidField(f"{rule.where}.issuer", "is empty", " ")
     headers = [(one.text("name"), one.text("prefix"), f"{one.where}.name") for one in rule.tables("fromHeaders")]
     places = [_place("header", *header) for header in headers]
     places += [_place("query", name, "", f"{rule.where}.fromParams") for name in rule.texts("fromParams")]
@@ -249,7 +253,7 @@ def _place(kind: _Kind, name: str, prefix: str, where: str) -> TokenPlace:
         check_header_name(name, where)
         return TokenPlace(kind, name.lower(), prefix)
     if not name or not name.isprintable() or set(name) & set(" =&;,"):
-        raise ConfigError(f"{where}: {name!r} is not a valid {'parameter' if kind == 'query' else 'cookie'} name")
+        raise InvalidField(where, f"{name!r} is not a valid {'parameter' if kind == 'query' else 'cookie'} name")
     return TokenPlace(kind, name)
 
 
@@ -261,11 +265,11 @@ def _address(text: str, where: str) -> str:
     except ValueError:
         is_address = False
     if not is_address or not text.isprintable() or " " in text:
-        raise ConfigError(f"{where}: {text!r} is not a URL such as https://issuer.example/keys")
+        raise InvalidField(where, f"{text!r} is not a URL such as https://issuer.example/keys")
     if parts.username or parts.password:
-        raise ConfigError(
-            f"{where}: the URL must not contain a user name or password, because readers of the configuration would "
-            "see them"
+        raise InvalidField(
+            where,
+            "the URL must not contain a user name or password, because readers of the configuration would see them",
         )
     return text
 
@@ -274,7 +278,7 @@ def _checked_keys(text: str, where: str) -> str:
     try:
         read_keys(text)
     except ConfigError as error:
-        raise ConfigError(f"{where}: {error}") from None
+        raise InvalidField(where, error) from None
     return text
 
 
@@ -282,7 +286,7 @@ def _from_base64(table: Table, name: str) -> str:
     try:
         return base64.b64decode(table.text(name), validate=True).decode()
     except (binascii.Error, UnicodeDecodeError, ValueError):
-        raise ConfigError(f"{table.where}.{name} is not base64-encoded UTF-8 text") from None
+        raise InvalidField(f"{table.where}.{name}", "is not base64-encoded UTF-8 text", " ") from None
 
 
 def with_keys(providers: Iterable[Provider], keys: Callable[[KeySource], str]) -> tuple[TokenRule, ...]:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.names import ServiceRef
 from mesh.proxy.access_log.formats import compile_log
 from mesh.proxy.access_log.record import Surroundings
@@ -123,7 +123,7 @@ def translate(document: Document, homes: Homes | None = None) -> Translation:
             try:
                 compile_log(log.text_format, log.json_format, Surroundings())
             except ConfigError as error:
-                raise ConfigError(f"accessLogFormat: {error}") from None
+                raise InvalidField("accessLogFormat", error) from None
     return Translation(source)
 
 

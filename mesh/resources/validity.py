@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.resources.document import Document
 from mesh.resources.names import ROOT_NAMESPACE
 
@@ -16,9 +16,10 @@ def check_selector(document: Document) -> None:
     for field, member in (("selector", "matchLabels"), ("workloadSelector", "labels")):
         wanted = dict(document.table.table(field).text_map(member)).get("namespace", document.namespace)
         if document.namespace not in (wanted, ROOT_NAMESPACE):
-            raise ConfigError(
-                f"spec.{field}.{member}.namespace: a resource in {document.namespace} cannot select services in "
-                f"{wanted}; set metadata.namespace to {wanted}"
+            raise InvalidField(
+                f"spec.{field}.{member}.namespace",
+                f"a resource in {document.namespace} cannot select services in "
+                f"{wanted}; set metadata.namespace to {wanted}",
             )
 
 
@@ -27,12 +28,13 @@ def check_peer_authentication(document: Document) -> None:
     spec = document.table
     has_selector = bool(spec.table("selector").text_map("matchLabels"))
     if has_selector and document.namespace == ROOT_NAMESPACE:
-        raise ConfigError(
-            f"spec.selector: a PeerAuthentication in {ROOT_NAMESPACE} applies to the whole mesh and cannot have a "
-            "selector; move it to the namespace of the service"
+        raise InvalidField(
+            "spec.selector",
+            f"a PeerAuthentication in {ROOT_NAMESPACE} applies to the whole mesh and cannot have a "
+            "selector; move it to the namespace of the service",
         )
     if spec.named_tables("portLevelMtls") and not has_selector:
-        raise ConfigError("spec.portLevelMtls: it requires a selector; add selector.matchLabels for the service")
+        raise InvalidField("spec.portLevelMtls", "it requires a selector; add selector.matchLabels for the service")
 
 
 def dropped_fields(document: Document) -> tuple[str, ...]:

@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 from typing import TypeVar
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.duration import parse_duration_ns
 
@@ -23,7 +23,7 @@ class Table:
         if values is None:
             values = {}
         if not isinstance(values, Mapping):
-            raise ConfigError(f"{where} is not an object")
+            raise InvalidField(where, "is not an object", " ")
         self._values: Mapping[str, object] = values
         self.where = where
 
@@ -52,21 +52,21 @@ class Table:
         """Return the field `name`, a map whose values are JSON objects (such as `Subsets`), as a dict of Tables."""
         values = self._values.get(name) or {}
         if not isinstance(values, Mapping):
-            raise ConfigError(f"{self.where}.{name} is not an object")
+            raise InvalidField(f"{self.where}.{name}", "is not an object", " ")
         return {key: Table(value, f"{self.where}.{name}[{key}]") for key, value in values.items()}
 
     def text(self, name: str) -> str:
         """Return the string in the field `name`, or "" if the field is missing."""
         value = self._values.get(name)
         if not isinstance(value, str | None):
-            raise ConfigError(f"{self.where}.{name} is not a string")
+            raise InvalidField(f"{self.where}.{name}", "is not a string", " ")
         return value or ""
 
     def flag(self, name: str) -> bool:
         """Return the boolean in the field `name`, or False if the field is missing."""
         value = self._values.get(name)
         if not isinstance(value, bool | None):
-            raise ConfigError(f"{self.where}.{name} must be true or false")
+            raise InvalidField(f"{self.where}.{name}", "must be true or false", " ")
         return value is True
 
     def integer(self, name: str, *, least: int = 0, most: int = 0) -> int:
@@ -80,7 +80,9 @@ class Table:
         if name not in self:
             return 0
         if value != int(value) or not least <= value <= most:
-            raise ConfigError(f"{self.where}.{name} is {value:g}, which is not a whole number from {least} to {most}")
+            raise InvalidField(
+                f"{self.where}.{name}", f"is {value:g}, which is not a whole number from {least} to {most}", " "
+            )
         return int(value)
 
     def number(self, name: str) -> float:
@@ -89,7 +91,7 @@ class Table:
         if value is None:
             return 0.0
         if isinstance(value, bool) or not isinstance(value, int | float):
-            raise ConfigError(f"{self.where}.{name} is not a number")
+            raise InvalidField(f"{self.where}.{name}", "is not a number", " ")
         return float(value)
 
     def duration_s(self, name: str) -> float:
@@ -99,7 +101,7 @@ class Table:
             try:
                 return parse_duration_ns(value) / 1e9 if value else 0.0
             except ValueError as error:
-                raise ConfigError(f"{self.where}.{name}: {error}") from None
+                raise InvalidField(f"{self.where}.{name}", error) from None
         return self.number(name) / 1e9
 
     def texts(self, name: str) -> tuple[str, ...]:
@@ -114,7 +116,7 @@ class Table:
         """Return the string-to-string map in the field `name` as (key, value) pairs, in their original order."""
         values = self._values.get(name) or {}
         if not isinstance(values, Mapping) or not all(isinstance(value, str) for value in values.values()):
-            raise ConfigError(f"{self.where}.{name} must be an object whose values are all strings")
+            raise InvalidField(f"{self.where}.{name}", "must be an object whose values are all strings", " ")
         return tuple((key, str(value)) for key, value in values.items())
 
     def _list(self, name: str, kind: type[ValueT]) -> list[ValueT]:
@@ -122,7 +124,7 @@ class Table:
         if value is None:
             return []
         if not isinstance(value, list | tuple) or not all(isinstance(item, kind) for item in value):
-            raise ConfigError(f"{self.where}.{name} is not a list, or has an item of the wrong type")
+            raise InvalidField(f"{self.where}.{name}", "is not a list, or has an item of the wrong type", " ")
         return list(value)
 
 

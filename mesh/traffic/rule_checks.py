@@ -3,7 +3,7 @@
 import json
 from collections.abc import Sequence
 
-from mesh.errors import ConfigError, listed
+from mesh.errors import ConfigError, InvalidField, listed
 from mesh.traffic.fields import Table
 
 _VERSIONS = ("TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")  # oldest first
@@ -22,10 +22,10 @@ _CIPHER_SUITES = frozenset(
 )
 
 
-def refuse_if(wrong: object, problem: str) -> None:
-    """Raise ConfigError with the message `problem` if `wrong` is true."""
+def refuse_if(wrong: object, problem: str, path: str = "") -> None:
+    """Raise ConfigError with the message `problem` if `wrong` is true. `path` is the key path of the invalid value."""
     if wrong:
-        raise ConfigError(problem)
+        raise InvalidField(path, problem) if path else ConfigError(problem)
 
 
 def refuse_some(problems: Sequence[str]) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.model.match import RouteMatch
 from mesh.traffic.route import WeightedTarget
 
@@ -32,11 +32,11 @@ class TcpRule(msgspec.Struct, frozen=True):
 def server_names(given: Sequence[str], where: str) -> tuple[str, ...]:
     """Return the names of a TLS rule in lower case. Raise ConfigError, naming `where`, if one is invalid."""
     if not given:
-        raise ConfigError(f"{where}: at least one server name is required")
+        raise InvalidField(where, "at least one server name is required")
     names = tuple(name.lower().removesuffix(".") for name in given)
     for index, name in enumerate(names):
         if not _SERVER_NAME.fullmatch(name):
-            raise ConfigError(f"{where}[{index}]: {given[index]!r} is not a host name, `*.` and a domain, or `*`")
+            raise InvalidField(f"{where}[{index}]", f"{given[index]!r} is not a host name, `*.` and a domain, or `*`")
     return names
 
 

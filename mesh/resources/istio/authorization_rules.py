@@ -12,7 +12,7 @@ from typing import Literal, TypeVar
 from mesh.authz.policy_rules import Callers, PolicyRule
 from mesh.authz.principals import Principal, PrincipalList
 from mesh.authz.value_lists import ANY_SEGMENTS, ONE_SEGMENT, is_template
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.model.claims import claim_name
 from mesh.model.intention import WILDCARD
 from mesh.model.permission import (
@@ -57,8 +57,9 @@ def rule_of(rule: Table, action: Literal["allow", "deny"], namespace: str = DEFA
     """Parse one rule of a policy in `namespace`. Raise ConfigError, naming the field."""
     for field, meaning in (("from", "caller"), ("to", "request")):
         if field in rule and not rule.tables(field):
-            raise ConfigError(
-                f"{rule.where}.{field}: the list is empty; add an entry, or remove the field to match every {meaning}"
+            raise InvalidField(
+                f"{rule.where}.{field}",
+                f"the list is empty; add an entry, or remove the field to match every {meaning}",
             )
     operations = tuple(Permission(action, values=_operation(one.table("operation"))) for one in rule.tables("to"))
     readers: dict[str, Callable[[str], Principal]] = {
@@ -79,7 +80,7 @@ def rule_of(rule: Table, action: Literal["allow", "deny"], namespace: str = DEFA
 
 def _callers(source: Table, readers: Mapping[str, Callable[[str], Principal]]) -> Callers:
     if source.texts("principals") and source.texts("serviceAccounts"):
-        raise ConfigError(f"{source.where}: principals and serviceAccounts exclude each other; use two `from` entries")
+        raise InvalidField(source.where, "principals and serviceAccounts exclude each other; use two `from` entries")
     principals = tuple(one for field, read in readers.items() for one in _principals(source, field, read))
     claims = (
         *_lists(source, "requestPrincipals", claim_name(""), _pattern),
@@ -87,7 +88,7 @@ def _callers(source: Table, readers: Mapping[str, Callable[[str], Principal]]) -
         *_lists(source, "remoteIpBlocks", REMOTE_IP, _network),
     )
     if not (principals or claims):
-        raise ConfigError(f"{source.where}: it is empty; name the callers, or remove `from` to match every caller")
+        raise InvalidField(source.where, "it is empty; name the callers, or remove `from` to match every caller")
     return Callers(claims=claims, principals=principals)
 
 
@@ -103,7 +104,7 @@ def _operation(operation: Table) -> tuple[ValueList, ...]:
         *_lists(operation, "ports", PORT, _port),
     )
     if not found:
-        raise ConfigError(f"{operation.where}: it is empty; add a condition, or remove `to` to match every request")
+        raise InvalidField(operation.where, "it is empty; add a condition, or remove `to` to match every request")
     return found
 
 
@@ -115,20 +116,20 @@ def _condition(condition: Table) -> tuple[ValueList, ...]:
 
 def _with_values(condition: Table, found: tuple[_Value, ...]) -> tuple[_Value, ...]:
     if not found:
-        raise ConfigError(f"{condition.where}: it has no values; set values, notValues or both")
+        raise InvalidField(condition.where, "it has no values; set values, notValues or both")
     return found
 
 
 def _attribute(key: str, where: str) -> str:
     if (header := _HEADER_KEY.fullmatch(key)) is not None:
         if not is_visible_header(header[1].lower()):
-            raise ConfigError(f"{where}: policies never see the header {header[1]}, which each hop consumes; remove it")
+            raise InvalidField(where, f"policies never see the header {header[1]}, which each hop consumes; remove it")
         return header[1].lower()
     if (claim := _CLAIM_KEY.fullmatch(key)) is not None:
         return claim_name("", *claim[1][1:-1].split("]["))
     if key not in _KEYS:
         known = ", ".join(("request.headers[NAME]", "request.auth.claims[NAME]", *_KEYS, *_SOURCE_KEYS))
-        raise ConfigError(f"{where}: {key!r} is not supported; use one of {known}")
+        raise InvalidField(where, f"{key!r} is not supported; use one of {known}")
     return _KEYS[key]
 
 
@@ -147,13 +148,13 @@ def _values(table: Table, field: str, read: Callable[[str], _Value]) -> tuple[_V
     given = table.texts(field)
     if field in table and not given and not field.startswith("not"):
         # Istio ignores such a list beside other fields: a template without values would then match everything.
-        raise ConfigError(f"{table.where}.{field}: the list is empty; add a value, or remove the entry that has it")
+        raise InvalidField(f"{table.where}.{field}", "the list is empty; add a value, or remove the entry that has it")
     values = []
     for number, text in enumerate(given):
         try:
             values.append(read(text))
         except ValueError as error:
-            raise ConfigError(f"{table.where}.{field}[{number}]: {text[:200]!r} {error}") from None
+            raise InvalidField(f"{table.where}.{field}[{number}]", f"{text[:200]!r} {error}") from None
     return tuple(values)
 
 

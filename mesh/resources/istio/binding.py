@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.resources.names import CLUSTER_DOMAIN, is_external_host, service_of
 from mesh.resources.schema import Keys
 from mesh.traffic.fields import Table
@@ -23,7 +23,7 @@ def host_name(text: str, where: str) -> str:
     """Return a host name at a gateway in lower case. Raise ConfigError, naming `where`, if it is invalid."""
     name = text.lower().removesuffix(".")
     if len(name) > _HOST_LENGTH_MAX or not text.isascii() or not _HOST.fullmatch(name):
-        raise ConfigError(f"{where}: {text!r} is not a host name without a port, `*.` and a domain, or `*`")
+        raise InvalidField(where, f"{text!r} is not a host name without a port, `*.` and a domain, or `*`")
     return name
 
 
@@ -48,7 +48,7 @@ def _gateway(text: str, own_namespace: str, where: str) -> str:
         name, namespace, *_domain = (*text.split("."), ".")
     namespace = own_namespace if namespace == "." else namespace
     if not NAME.fullmatch(name) or not NAME.fullmatch(namespace):
-        raise ConfigError(f"{where}: {text!r} is not `mesh`, the name of a Gateway, or NAMESPACE/NAME")
+        raise InvalidField(where, f"{text!r} is not `mesh`, the name of a Gateway, or NAMESPACE/NAME")
     return f"{namespace}/{name}"
 
 

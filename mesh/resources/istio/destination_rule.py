@@ -5,7 +5,7 @@ from functools import partial
 
 from msgspec.structs import asdict
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.resources.istio.client_tls import client_tls
 from mesh.resources.istio.virtual_service import retry_policy
 from mesh.resources.names import instance_filter, is_external_host
@@ -34,9 +34,10 @@ _NO_TIMEOUT_S = 365 * 86400.0
 def require_no_service_wildcard(host: str) -> None:
     """Raise ConfigError if a rule's host is a wildcard for mesh services, such as `*.shop.svc.cluster.local`."""
     if host.startswith("*") and not is_external_host(host):
-        raise ConfigError(
-            f"spec.host: {host!r} is not a mesh service host, and a wildcard can stand only for external hosts; "
-            "write one rule for each service. Calls between proxies use mTLS without any rule"
+        raise InvalidField(
+            "spec.host",
+            f"{host!r} is not a mesh service host, and a wildcard can stand only for external hosts; "
+            "write one rule for each service. Calls between proxies use mTLS without any rule",
         )
 
 
@@ -80,9 +81,10 @@ def added_policies(spec: Table) -> int:
     """Count the copies of the service's `portLevelSettings` in subsets. Raises ConfigError if there are too many."""
     size = len(spec.table("trafficPolicy").tables("portLevelSettings")) * len(spec.tables("subsets"))
     if size > DESTINATIONS_MAX:
-        raise ConfigError(
-            f"{spec.where}.subsets: the subsets and portLevelSettings multiply to {size}, more than the limit of "
-            f"{DESTINATIONS_MAX}; remove some of them"
+        raise InvalidField(
+            f"{spec.where}.subsets",
+            f"the subsets and portLevelSettings multiply to {size}, more than the limit of "
+            f"{DESTINATIONS_MAX}; remove some of them",
         )
     return size
 
@@ -142,7 +144,7 @@ def _failover_regions(locality: Table) -> tuple[tuple[str, str], ...]:
     for one in locality.tables("failover"):
         source, destination = one.text("from"), one.text("to")
         if source == destination or not (source and destination) or {"/", "*"} & {*source, *destination}:
-            raise ConfigError(f"{one.where}: `from` and `to` must be two different regions, without zones or wildcards")
+            raise InvalidField(one.where, "`from` and `to` must be two different regions, without zones or wildcards")
     is_off = "enabled" in locality and not locality.flag("enabled")
     return () if is_off else tuple((one.text("from"), one.text("to")) for one in locality.tables("failover"))
 

@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
 from mesh.resources.istio.binding import NAME, host_name
@@ -129,13 +129,13 @@ class Server(msgspec.Struct, frozen=True):
 def servers_of(document: Document) -> tuple[Server, ...]:
     """Return the servers of a Gateway. Raise ConfigError naming an invalid field."""
     tables = document.table.tables("servers")
-    refuse_if(not tables, "spec.servers: the list is empty; add at least one server")
-    refuse_if(len(tables) > SERVERS_MAX, f"spec.servers: there are more than {SERVERS_MAX}; split the Gateway")
+    refuse_if(not tables, "the list is empty; add at least one server", "spec.servers")
+    refuse_if(len(tables) > SERVERS_MAX, f"there are more than {SERVERS_MAX}; split the Gateway", "spec.servers")
     servers, names, port_names = [], set(), set()
     for table in tables:
         server, port_name = _server(table, document.namespace), table.table("port").text("name")
-        refuse_if(port_name in port_names, f"{table.where}.port.name: {port_name} is used twice; rename one port")
-        refuse_if(server.name in names, f"{table.where}.name: {server.name} is used twice; rename one server")
+        refuse_if(port_name in port_names, f"{port_name} is used twice; rename one port", f"{table.where}.port.name")
+        refuse_if(server.name in names, f"{server.name} is used twice; rename one server", f"{table.where}.name")
         servers.append(server)
         names.add(server.name)
         port_names.add(port_name)
@@ -146,13 +146,15 @@ def _server(table: Table, namespace: str) -> Server:
     port, tls = table.table("port"), table.table("tls")
     for owner in (port, table) if table.text("name") else (port,):
         is_word = re.fullmatch(r"[\w.-]{1,253}", owner.text("name"), re.ASCII)
-        refuse_if(not is_word, f"{owner.where}.name: use letters, digits, `-`, `_` and `.`")
+        refuse_if(not is_word, "use letters, digits, `-`, `_` and `.`", f"{owner.where}.name")
     given, mode = port.text("protocol").upper(), tls.text("mode") or "PASSTHROUGH"
     known = (*_HTTP, *_TLS, *_TCP)
-    refuse_if(given not in known, f"{port.where}.protocol: {port.text('protocol')!r} is not one of {', '.join(known)}")
-    refuse_if(given in _TLS and "tls" not in table, f"{table.where}: the protocol {given} requires `tls`")
-    refuse_if(given in _TCP and "tls" in table, f"{tls.where}: a {given} port has no TLS; use the protocol TLS")
-    refuse_if(given in _HTTP and mode != "PASSTHROUGH", f"{tls.where}.mode: this port has no TLS; use protocol HTTPS")
+    refuse_if(
+        given not in known, f"{port.text('protocol')!r} is not one of {', '.join(known)}", f"{port.where}.protocol"
+    )
+    refuse_if(given in _TLS and "tls" not in table, f"the protocol {given} requires `tls`", table.where)
+    refuse_if(given in _TCP and "tls" in table, f"a {given} port has no TLS; use the protocol TLS", tls.where)
+    refuse_if(given in _HTTP and mode != "PASSTHROUGH", "this port has no TLS; use protocol HTTPS", f"{tls.where}.mode")
     if mode in ("PASSTHROUGH", "SIMPLE", "ISTIO_MUTUAL"):
         _require_unset(tls, _CLIENT_FIELDS, "it requires the mode MUTUAL or OPTIONAL_MUTUAL")
     if given in _HTTP:
@@ -170,11 +172,11 @@ def _server(table: Table, namespace: str) -> Server:
 
 
 def _hosts(server: Table, own_namespace: str) -> Iterator[tuple[str, str]]:
-    refuse_if(not server.texts("hosts"), f"{server.where}.hosts: the list is empty; write `*` for every host")
+    refuse_if(not server.texts("hosts"), "the list is empty; write `*` for every host", f"{server.where}.hosts")
     for number, text in enumerate(server.texts("hosts")):
         where, (namespace, slash, name) = f"{server.where}.hosts[{number}]", text.rpartition("/")
         is_valid = not slash or namespace in (".", ANY_NAMESPACE) or NAME.fullmatch(namespace)
-        refuse_if(not is_valid, f"{where}: {namespace!r} is not a namespace; use a namespace's name, `.` or `*`")
+        refuse_if(not is_valid, f"{namespace!r} is not a namespace; use a namespace's name, `.` or `*`", where)
         yield own_namespace if namespace == "." else namespace or ANY_NAMESPACE, host_name(name, where)
 
 
@@ -183,7 +185,7 @@ def _bind(server: Table) -> str:
     try:
         return text and str(ipaddress.ip_address(text))
     except ValueError:
-        raise ConfigError(f"{server.where}.bind: {text!r} is not an IP address") from None
+        raise InvalidField(f"{server.where}.bind", f"{text!r} is not an IP address") from None
 
 
 def _set_fields(tls: Table, fields: tuple[str, ...]) -> list[str]:
@@ -192,7 +194,7 @@ def _set_fields(tls: Table, fields: tuple[str, ...]) -> list[str]:
 
 def _require_unset(tls: Table, fields: tuple[str, ...], reason: str) -> None:
     for field in _set_fields(tls, fields):
-        raise ConfigError(f"{tls.where}.{field}: {reason}")
+        raise InvalidField(f"{tls.where}.{field}", reason)
 
 
 def _termination(tls: Table, mode: str) -> ServerTls:
@@ -202,20 +204,20 @@ def _termination(tls: Table, mode: str) -> ServerTls:
     certificates, options = _certificates(tls, mode), _options(tls, _CLIENT_AUTH[mode])
     if mode == "SIMPLE":
         return ServerTls(certificates, options=options)
-    refuse_if(len(_set_fields(tls, _CA_FIELDS)) > 1, f"{tls.where}: {' and '.join(_CA_FIELDS)} are mutually exclusive")
+    refuse_if(len(_set_fields(tls, _CA_FIELDS)) > 1, f"{' and '.join(_CA_FIELDS)} are mutually exclusive", tls.where)
     if name := tls.text("caCertCredentialName"):
         return ServerTls(certificates, _secret(name, f"{tls.where}.caCertCredentialName"), options=options)
     if certificates[0].kind == "Secret":
         _require_unset(tls, ("caCertificates",), "with a Secret, the client CA is in its key `ca.crt`")
         return ServerTls(certificates, certificates[0], has_companion=True, options=options)
-    refuse_if(not tls.text("caCertificates"), f"{tls.where}: {mode} requires `caCertificates` to verify clients")
+    refuse_if(not tls.text("caCertificates"), f"{mode} requires `caCertificates` to verify clients", tls.where)
     return ServerTls(certificates, CredentialRef("files", ca_file=_path(tls, "caCertificates")), options=options)
 
 
 def _certificates(tls: Table, mode: str) -> tuple[CredentialRef, ...]:
     given = _set_fields(tls, _CERTIFICATE_FIELDS)
-    refuse_if(not given, f"{tls.where}: {mode} requires a certificate; set one of {', '.join(_CERTIFICATE_FIELDS)}")
-    refuse_if(len(given) > 1, f"{tls.where}: {' and '.join(given)} are mutually exclusive")
+    refuse_if(not given, f"{mode} requires a certificate; set one of {', '.join(_CERTIFICATE_FIELDS)}", tls.where)
+    refuse_if(len(given) > 1, f"{' and '.join(given)} are mutually exclusive", tls.where)
     if given == ["serverCertificate"]:
         return (_files(tls),)
     _require_unset(tls, ("privateKey",), "it requires `serverCertificate`")
@@ -227,7 +229,7 @@ def _certificates(tls: Table, mode: str) -> tuple[CredentialRef, ...]:
 
 
 def _secret(name: str, where: str) -> CredentialRef:
-    refuse_if(not NAME.fullmatch(name), f"{where}: {name!r} is not the name of a Secret in the gateway's namespace")
+    refuse_if(not NAME.fullmatch(name), f"{name!r} is not the name of a Secret in the gateway's namespace", where)
     return CredentialRef("Secret", name)
 
 
@@ -238,19 +240,19 @@ def _files(owner: Table) -> CredentialRef:
 
 def _path(owner: Table, field: str) -> str:
     path = owner.text(field)
-    refuse_if(not path, f"{owner.where}: {field} is missing")
-    refuse_if(not path.startswith("/") or not path.isprintable(), f"{owner.where}.{field}: set an absolute file path")
+    refuse_if(not path, f"{field} is missing", owner.where)
+    refuse_if(not path.startswith("/") or not path.isprintable(), "set an absolute file path", f"{owner.where}.{field}")
     return path
 
 
 def _options(tls: Table, client_auth: ClientAuth) -> TlsOptions:
     high = _VERSIONS.get(tls.text("maxProtocolVersion"), "1.3")
     low = _VERSIONS.get(tls.text("minProtocolVersion"), "1.2")
-    refuse_if(high < low, f"{tls.where}.maxProtocolVersion: it is below the minimum version, which is TLS {low}")
+    refuse_if(high < low, f"it is below the minimum version, which is TLS {low}", f"{tls.where}.maxProtocolVersion")
     hashes = tuple(one.replace(":", "").lower() for one in tls.texts("verifyCertificateHash"))
     for number, one in enumerate(hashes):
-        problem = f"{tls.where}.verifyCertificateHash[{number}]: this is not a SHA-256 fingerprint in hexadecimal"
-        refuse_if(not _FINGERPRINT.fullmatch(one), problem)
+        where = f"{tls.where}.verifyCertificateHash[{number}]"
+        refuse_if(not _FINGERPRINT.fullmatch(one), "this is not a SHA-256 fingerprint in hexadecimal", where)
     ciphers = tuple(dict.fromkeys(tls.texts("cipherSuites")))
     return TlsOptions(low, high, ciphers, client_auth, tls.texts("subjectAltNames"), hashes)
 

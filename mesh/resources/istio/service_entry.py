@@ -8,7 +8,7 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.names import ServiceRef, fold, is_certified_name, qualified_name
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization_principals import NAMED
@@ -110,16 +110,17 @@ def outside_of(document: Document, workloads: Iterable[Endpoint] = ()) -> tuple[
         wanted = spec.table("workloadSelector").text_map("labels")
         endpoints = [one for one in workloads if wanted and {*wanted} <= one.labels.items()]
     if not hosts:
-        raise ConfigError("spec.hosts: the list is empty; add at least one host")
+        raise InvalidField("spec.hosts", "the list is empty; add at least one host")
     # With NONE, connections go where the application dialed: to one of `addresses`, or else to the host's address.
     resolution = spec.text("resolution") or "NONE"
     is_named = (resolution.startswith("DNS") or (resolution == "NONE" and not called)) and "*" not in hosts[0]
     exported = tuple(document.namespace if one == "." else one for one in spec.texts("exportTo"))
     scope = document.namespace, exported if exported and "*" not in exported else None
     if resolution in ("STATIC", "DNS", "DNS_ROUND_ROBIN") and not (called or endpoints or is_named or is_selecting):
-        raise ConfigError(
-            "spec: set `addresses` or `endpoints`, or use `resolution: DNS` with a host that has no wildcard, or "
-            "DYNAMIC_DNS with a wildcard"
+        raise InvalidField(
+            "spec",
+            "set `addresses` or `endpoints`, or use `resolution: DNS` with a host that has no wildcard, or "
+            "DYNAMIC_DNS with a wildcard",
         )
     found: list[Outside] = []
     for port in spec.tables("ports"):
@@ -191,11 +192,11 @@ def _ip_address(text: str, where: str) -> str:
     try:
         network = ipaddress.ip_network(text, strict=False)
     except ValueError:
-        raise ConfigError(f"{where}: {text!r} is neither an IP address nor a network such as 10.0.0.0/8") from None
+        raise InvalidField(where, f"{text!r} is neither an IP address nor a network such as 10.0.0.0/8") from None
     return str(network.network_address if network.num_addresses == 1 else network)
 
 
 def _reachable(text: str, where: str) -> str:
     if not text or "/" in text or "*" in text or any(character.isspace() for character in text):
-        raise ConfigError(f"{where}: {text!r} is neither an IP address nor a hostname")
+        raise InvalidField(where, f"{text!r} is neither an IP address nor a hostname")
     return text

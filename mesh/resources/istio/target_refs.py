@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.names import fold
 from mesh.resources.gateway_api.parents import CORE_GROUPS, GATEWAY, GROUP, deployed_name
 from mesh.resources.schema import Fields, Leaf, Many, Refused, Shape
@@ -32,7 +32,7 @@ def target_services(spec: Table) -> tuple[str, ...]:
 def require_targets(spec: Table) -> None:
     """Raise ConfigError if `targetRefs` is empty, which would select the whole namespace."""
     if "targetRefs" in spec and not spec.tables("targetRefs"):
-        raise ConfigError("spec.targetRefs: the list is empty; name a service, or remove it to select the namespace")
+        raise InvalidField("spec.targetRefs", "the list is empty; name a service, or remove it to select the namespace")
 
 
 def with_target_list(spec: dict[str, object]) -> dict[str, object]:

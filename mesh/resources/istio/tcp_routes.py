@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.model.match import RouteMatch
 from mesh.resources.istio.binding import MESH, rules_at
 from mesh.resources.istio.virtual_service import source_labels, weighted_targets
@@ -25,7 +25,7 @@ def connection_rules(rule: Table, field: str, name: str, scope: NameScope) -> It
         yield TcpRule(targets, name, tuple(map(_match, rule.tables("match"))))
         return
     if not rule.tables("match"):
-        raise ConfigError(f"{rule.where}.match: a TLS rule needs at least one match with sniHosts")
+        raise InvalidField(f"{rule.where}.match", "a TLS rule needs at least one match with sniHosts")
     for match in rule.tables("match"):
         yield TcpRule(targets, name, (_match(match),), server_names(match.texts("sniHosts"), f"{match.where}.sniHosts"))
 

@@ -2,7 +2,7 @@
 
 from typing import Literal, NamedTuple
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
 from mesh.resources.istio.log_filter import STATUSES, logged_statuses
 from mesh.traffic.fields import Table
 
@@ -45,7 +45,7 @@ def _statuses(entry: Table) -> tuple[int, ...] | None:
     try:
         return logged_statuses(entry.table("filter").text("expression"))
     except ConfigError as error:
-        raise ConfigError(f"{entry.where}.filter.expression: {error}") from None
+        raise InvalidField(f"{entry.where}.filter.expression", error) from None
 
 
 def trace_sampling(spec: Table) -> float | None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from mesh.errors import ConfigError
+from mesh.errors import InvalidField
 from mesh.model.claims import claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.model.matching import compile_string
@@ -140,8 +140,8 @@ def _body(body: Table) -> str:
     try:
         return base64.b64decode(body.text("bytes"), validate=True).decode()
     except ValueError:
-        raise ConfigError(
-            f"{body.where}.bytes: the value is not base64-encoded UTF-8 text; binary bodies are not supported"
+        raise InvalidField(
+            f"{body.where}.bytes", "the value is not base64-encoded UTF-8 text; binary bodies are not supported"
         ) from None
 
 
@@ -149,10 +149,10 @@ def weighted_targets(route: Table, speaker: NameScope) -> tuple[WeightedTarget, 
     """Return the destinations that have a weight. A single destination needs none."""
     routes = route.tables("route")
     if not routes:
-        raise ConfigError(f"{route.where}: one of route, redirect or directResponse is required")
+        raise InvalidField(route.where, "one of route, redirect or directResponse is required")
     shares = [(one.integer("weight") or int(len(routes) == 1), one) for one in routes]
     if not any(weight for weight, _one in shares):
-        raise ConfigError(f"{route.where}.route: no destination has a weight, so none would get a request")
+        raise InvalidField(f"{route.where}.route", "no destination has a weight, so none would get a request")
     return tuple(_weighted(one, weight, speaker) for weight, one in shares if weight)
 
 
@@ -246,7 +246,7 @@ def retry_policy(retries: Table, *, attempts: int = 2) -> RetryPolicy:
             conditions.append(_RETRY_WORDS[word])
         else:
             known = ", ".join(_RETRY_WORDS)
-            raise ConfigError(f"{retries.where}.retryOn: {word!r} is neither a status code nor one of {known}")
+            raise InvalidField(f"{retries.where}.retryOn", f"{word!r} is neither a status code nor one of {known}")
     if statuses:
         conditions.append("retriable-status-codes")
     standard = RetryPolicy()
