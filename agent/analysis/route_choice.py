@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from mesh.filters.headers.edits import EditContext
 from mesh.http.head import Headers, RequestHead
 from mesh.model.match import RouteMatch
 from mesh.proxy.description import (
@@ -16,7 +17,6 @@ from mesh.proxy.description import (
     retries_in_words,
     tcp_action_in_words,
 )
-from mesh.proxy.header_edits import EditContext
 from mesh.proxy.replies import FAULT_ABORT_BODY, NO_ROUTE
 from mesh.proxy.router import Route, Router, rewritten
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig

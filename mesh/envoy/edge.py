@@ -7,9 +7,8 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.chain_matcher import cidr_ranges
 from mesh.envoy.client_address import PEER_HEADER, client_address_filter
 from mesh.envoy.clusters import HEADERS_MAX, HTTP2_OPTIONS
-from mesh.envoy.proto import discovered_filter, duration, extension, typed
+from mesh.envoy.proto import added_header, discovered_filter, duration, extension, typed
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import added_header
 from mesh.http.fields import CLIENT_CERTIFICATE_PREFIXES, CLIENT_HEADERS
 from mesh.proxy.forwarded import INTERNAL_PREFIXES
 from mesh.proxyconfig.listener import EdgeConfig

@@ -8,19 +8,14 @@ from mesh.envoy.authorization.logic import all_but, regex
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import HEADERS_MAX, HTTP2_OPTIONS
 from mesh.envoy.listeners import stat_prefix
-from mesh.envoy.proto import ADS, UINT32_MAX, duration, extension, present
+from mesh.envoy.proto import ADS, UINT32_MAX, added_header, duration, extension, present
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import (
-    CORS_FILTER,
-    FAULT_FILTER,
-    RATE_LIMIT,
-    ROUTE_LIMIT_FILTER,
-    added_header,
-    http_rate_limit,
-)
 from mesh.envoy.routes import add_routes
 from mesh.envoy.telemetry import UNSERVED_FILTER, UNSERVED_MAPPER, logging_fields, logs_destination
 from mesh.envoy.tracing import tracing_fields
+from mesh.filters.cors.envoy import CORS_FILTER
+from mesh.filters.faults.envoy import FAULT_FILTER
+from mesh.filters.rate_limit.envoy import RATE_LIMIT, ROUTE_LIMIT_FILTER, http_rate_limit
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
 from mesh.proxy.pool import AGE_MAX_S

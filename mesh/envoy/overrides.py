@@ -15,7 +15,9 @@ from mesh.envoy.options import UPSTREAM_OVERRIDES
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
 from mesh.envoy.proto import present, typed
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import CORS_FILTER, FAULT_FILTER, ROUTE_LIMIT_FILTER
+from mesh.filters.cors.envoy import CORS_FILTER
+from mesh.filters.faults.envoy import FAULT_FILTER
+from mesh.filters.rate_limit.envoy import ROUTE_LIMIT_FILTER
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.proxyconfig.listener import ListenerConfig
 

@@ -41,6 +41,11 @@ def fraction(percent: float) -> Json:
     return {"numerator": round(percent * 10_000), "denominator": "MILLION"}
 
 
+def added_header(name: str, value: str, *, action: str = "OVERWRITE_IF_EXISTS_OR_ADD") -> Json:
+    """Return a `HeaderValueOption`. `value` may contain operators."""
+    return {"header": {"key": name, "value": value}, "append_action": action}
+
+
 def present(**fields: object) -> Json:
     """Return the fields that are set, leaving out None, 0, False and empty values."""
     return {name: value for name, value in fields.items() if value}

@@ -1,13 +1,15 @@
-"""The policies of one route: timeouts, retries, hashing, header changes, and the settings of its HTTP filters."""
+"""The policies of one route: timeouts, retries, hashing, and the settings of its HTTP filters."""
 
 from collections.abc import Sequence
 from typing import Final
 
 from mesh.envoy.builder import Builder
-from mesh.envoy.matchers import header_matcher, string_matcher
-from mesh.envoy.operators import envoy_format
-from mesh.envoy.proto import duration, extension, fraction, present, typed
+from mesh.envoy.matchers import header_matcher
+from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
+from mesh.filters.cors.envoy import cors_settings
+from mesh.filters.faults.envoy import fault_settings
+from mesh.filters.rate_limit.envoy import rate_limit_settings
 from mesh.http.fields import IDEMPOTENT_METHODS
 from mesh.model.match import NamedMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
@@ -15,33 +17,10 @@ from mesh.proxy.failover import ATTEMPTS_PER_LEVEL, spare_attempts
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
 from mesh.proxy.retry import RETRY_AFTER_MAX_S, SAFE_RETRIES
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, LOCAL_APPLICATION, TargetConfig
-from mesh.traffic.policy import HashPolicy, RateLimit, RetryPolicy
-from mesh.traffic.route import Cors, HeaderEdits, Rule
+from mesh.traffic.policy import HashPolicy, RetryPolicy
+from mesh.traffic.route import Rule
 
-CORS_FILTER: Final = "envoy.filters.http.cors"
-FAULT_FILTER: Final = "envoy.filters.http.fault"
-ROUTE_LIMIT_FILTER: Final = "mesh.route_rate_limit"  # a second instance, since a route's limit adds to the listener's
-RATE_LIMIT: Final = "filters.http.local_ratelimit.v3.LocalRateLimit"
-
-_FILL_INTERVAL_S_MIN: Final = 0.05  # Envoy's
 _FAILOVER_LEVELS: Final = 3  # the priority levels that one request can pass through
-_LIMIT_STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431, *range(500, 509), 510, 511))
-
-
-def header_changes(builder: Builder, request: HeaderEdits, response: HeaderEdits) -> Json:
-    """Return the fields that change headers, which a weighted cluster, a route, a host and a table have in common."""
-    fields: Json = {}
-    for direction, edits in (("request", request), ("response", response)):
-        added = [added_header(name, envoy_format(builder, value)) for name, value in edits.set]
-        added += (
-            added_header(name, envoy_format(builder, value), action="APPEND_IF_EXISTS_OR_ADD")
-            for name, value in edits.add
-        )
-        # Envoy keeps the caller's own header if the new value turns out to be empty.
-        stale = (name for name, value in edits.set if not value or ("%" in value and name not in value.lower()))
-        fields[f"{direction}_headers_to_add"] = added
-        fields[f"{direction}_headers_to_remove"] = [*edits.remove, *stale]
-    return present(**fields)
 
 
 def resending_to_application() -> Json:
@@ -56,11 +35,6 @@ def resending_to_application() -> Json:
         "retriable_request_headers": [header_matcher(NamedMatch(":method", methods))],
         "retry_back_off": {"base_interval": duration(0.001)},
     }
-
-
-def added_header(name: str, value: str, *, action: str = "OVERWRITE_IF_EXISTS_OR_ADD") -> Json:
-    """Return a `HeaderValueOption`. `value` may contain operators."""
-    return {"header": {"key": name, "value": value}, "append_action": action}
 
 
 def attempts(builder: Builder, rule: Rule, targets: Sequence[TargetConfig], *, is_grpc: bool) -> Json:
@@ -154,59 +128,6 @@ def _hash_policy(policy: HashPolicy) -> Json:
 
 def filter_settings(builder: Builder, rule: Rule) -> Json:
     """Return a route's `typed_per_filter_config`."""
-    settings: Json = {}
-    if rule.cors is not None:
-        settings[CORS_FILTER] = _cors(builder, rule.cors)
-    if rule.rate_limit is not None:
-        settings[ROUTE_LIMIT_FILTER] = typed(RATE_LIMIT, http_rate_limit(builder, rule.rate_limit))
-        if len(rule.matches) > 1:
-            builder.approximate(f"the rate limit of the route {rule.name}", "each of its matches has its own bucket")
-    faults: Json = {}
-    if rule.delay is not None and rule.delay.delay_s:
-        faults["delay"] = {"fixed_delay": duration(rule.delay.delay_s), "percentage": fraction(rule.delay.percent)}
-    if rule.abort is not None:
-        faults["abort"] = {"http_status": rule.abort.status, "percentage": fraction(rule.abort.percent)}
-    if faults:
-        settings[FAULT_FILTER] = typed("filters.http.fault.v3.HTTPFault", faults)
-    return settings
-
-
-def _cors(builder: Builder, cors: Cors) -> Json:
-    if cors.expose_all:
-        builder.approximate(
-            "exposing all response headers by CORS", "Envoy sends `*`, which has no effect with cookies"
-        )
-    fields = present(
-        allow_origin_string_match=[string_matcher(one) for one in cors.allow_origins],
-        allow_methods=",".join(cors.allow_methods),
-        allow_headers=",".join(cors.allow_headers),
-        expose_headers="*" if cors.expose_all else ",".join(cors.expose_headers),
-        max_age=None if cors.max_age_s is None else str(cors.max_age_s),
+    return (
+        cors_settings(builder, rule.cors) | rate_limit_settings(builder, rule) | fault_settings(rule.delay, rule.abort)
     )
-    fields |= {"allow_credentials": cors.allow_credentials, "forward_not_matching_preflights": cors.forward_unmatched}
-    return typed("filters.http.cors.v3.CorsPolicy", fields)
-
-
-def token_bucket(limit: RateLimit) -> Json:
-    """Return a `TokenBucket` with the limit's rate."""
-    factor = 1 if limit.fill_interval_s >= _FILL_INTERVAL_S_MIN else round(1 / limit.fill_interval_s)
-    return {
-        "max_tokens": limit.tokens_max,
-        "tokens_per_fill": limit.tokens_per_fill * factor,
-        "fill_interval": duration(limit.fill_interval_s * factor),
-    }
-
-
-def http_rate_limit(builder: Builder, limit: RateLimit) -> Json:
-    """Return the fields of a `LocalRateLimit`."""
-    if limit.status not in _LIMIT_STATUSES:
-        builder.approximate(f"the status {limit.status} of a rate limit", "Envoy responds with 429")
-    headers = [added_header(name, value.replace("%", "%%")) for name, value in limit.response_headers]
-    return {
-        "stat_prefix": "rate_limit",
-        "status": {"code": limit.status if limit.status in _LIMIT_STATUSES else 429},
-        "token_bucket": token_bucket(limit),
-        "filter_enabled": {"default_value": fraction(100)},
-        "filter_enforced": {"default_value": fraction(limit.enforced_percent)},
-        **present(response_headers_to_add=headers),
-    }

@@ -13,9 +13,11 @@ from msgspec.structs import replace
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import Destination, add_destinations
 from mesh.envoy.matchers import header_matcher, route_matches
-from mesh.envoy.proto import fraction, present
+from mesh.envoy.proto import added_header, fraction, present
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import added_header, attempts, filter_settings, header_changes, resending_to_application
+from mesh.envoy.route_policies import attempts, filter_settings, resending_to_application
+from mesh.filters.headers.envoy import header_changes
+from mesh.filters.mirror.envoy import mirror_policy
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.conditions import Listener, decide
@@ -167,11 +169,8 @@ class _Routes:
     def _mirrors(self, rule: Rule, *, is_grpc: bool) -> Iterator[Json]:
         for mirror in rule.mirrors:
             if mirror.target in self._destinations:
-                yield {
-                    "cluster": self._cluster(mirror.target, is_grpc=is_grpc),
-                    "runtime_fraction": {"default_value": fraction(mirror.percent)},
-                    **present(disable_shadow_host_suffix_append=rule.mirror_keeps_host),
-                }
+                cluster = self._cluster(mirror.target, is_grpc=is_grpc)
+                yield mirror_policy(mirror, cluster, keeps_host=rule.mirror_keeps_host)
 
     def _redirect(self, redirect: Redirect, path: PathMatch | None) -> Json:
         listener, port = self._listener, redirect.port

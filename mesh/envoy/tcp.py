@@ -8,8 +8,8 @@ from mesh.envoy.clusters import add_closed_cluster, add_cluster
 from mesh.envoy.listeners import stat_prefix
 from mesh.envoy.proto import duration, extension, present
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import token_bucket
 from mesh.envoy.telemetry import DENIED_PREFIX, destination_filter, logging_fields, logs_destination
+from mesh.filters.rate_limit.envoy import token_bucket
 from mesh.proxy.failover import SPARE_ATTEMPTS_MAX
 from mesh.proxy.http_exchange import RELAY_IDLE_TIMEOUT_S
 from mesh.proxy.retry import BACKOFF_BASE_S, BACKOFF_MAX_S, CONNECT_ATTEMPTS_MAX

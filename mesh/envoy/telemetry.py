@@ -7,9 +7,8 @@ import msgspec
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.operators import WITHOUT_QUERY, envoy_format
-from mesh.envoy.proto import extension
+from mesh.envoy.proto import added_header, extension
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import added_header
 from mesh.proxy.access_log.formats import JSON_PRESETS, TEXT_PRESETS
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxyconfig.listener import ListenerConfig

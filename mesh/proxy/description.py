@@ -247,20 +247,10 @@ def extras_in_words(rule: Rule) -> Iterable[str]:
         yield f"idle timeout {rule.timeouts.idle_s:g}s"
     if rule.retry is not None:
         yield retries_in_words(rule.retry)
-    for mirror in rule.mirrors:
-        yield f"mirror {mirror.percent:g}% to {shown(mirror.target)}"
-    if rule.delay is not None:
-        yield f"delay {rule.delay.delay_s:g}s for {rule.delay.percent:g}%"
-    if rule.abort is not None:
-        yield f"abort {rule.abort.status} for {rule.abort.percent:g}%"
-    if rule.cors is not None:
-        yield "cors"
-    if rule.rate_limit is not None:
-        yield f"rate limit {rule.rate_limit.tokens_per_fill} per {rule.rate_limit.fill_interval_s:g}s"
-    for name, edits in (("request", rule.request_headers), ("response", rule.response_headers)):
-        count = len(edits.set) + len(edits.add) + len(edits.remove)
-        if count:
-            yield f"{count} {name} header edits"
+    for settings in (*rule.mirrors, rule.delay, rule.abort, rule.cors, rule.rate_limit):
+        if settings is not None:
+            yield settings.describe()
+    yield from filter(None, (rule.request_headers.describe("request"), rule.response_headers.describe("response")))
 
 
 def tcp_action_in_words(rule: TcpRule) -> str:

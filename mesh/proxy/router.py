@@ -10,12 +10,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
+from mesh.filters.cors.filter import CorsRules
+from mesh.filters.headers.edits import EditContext, Edits, compile_edits
 from mesh.http.head import Headers, RequestHead
 from mesh.http.path import normalize_rule
 from mesh.model.match import PathMatch, RouteMatch
 from mesh.proxy.conditions import Listener, decide, host_name
-from mesh.proxy.cors import CorsRules
-from mesh.proxy.header_edits import EditContext, Edits, compile_edits
 from mesh.proxy.retry import RetryRules, compile_retry
 from mesh.proxy.rewrite import (
     PathRewrite,

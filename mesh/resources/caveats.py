@@ -5,7 +5,7 @@ from itertools import chain
 from typing import Literal, NamedTuple
 
 from mesh.errors import ConfigError
-from mesh.proxy.header_edits import compile_edits
+from mesh.filters.headers.edits import compile_edits
 from mesh.resources.schema import Keys, path_of
 from mesh.traffic.fields import Table
 from mesh.traffic.neutral import target_names

@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from mesh.filters.rate_limit import RateLimit as RateLimit
 from mesh.model.match import NamedMatch
 
 RetryCondition = Literal[
@@ -205,19 +206,3 @@ class Limits(msgspec.Struct, frozen=True):
     pending_requests_max: int = 0
     requests_max: int = 0
     retries_max: int = 0
-
-
-class RateLimit(msgspec.Struct, frozen=True):
-    """A token bucket rate limit.
-
-    The bucket holds up to `tokens_max` tokens and gains `tokens_per_fill` evenly over each `fill_interval_s`. Each HTTP
-    request or TCP connection takes one token. If the bucket is empty, a request is rejected with `status`,
-    `response_headers` and the response flag RL.
-    """
-
-    tokens_max: int
-    tokens_per_fill: int = 1
-    fill_interval_s: float = 1.0
-    status: int = 429
-    response_headers: tuple[tuple[str, str], ...] = ()
-    enforced_percent: float = 100.0

@@ -7,22 +7,15 @@ matches, the response is 404 with the flag NR. Header edits apply in this order:
 
 import msgspec
 
-from mesh.model.match import RouteMatch, StringMatch
+from mesh.filters.cors import Cors as Cors
+from mesh.filters.faults import Abort as Abort
+from mesh.filters.faults import Delay as Delay
+from mesh.filters.headers import HeaderEdits as HeaderEdits
+from mesh.filters.mirror import Mirror as Mirror
+from mesh.model.match import RouteMatch
 from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
 
 WHOLE_PATH = "(?s).+"  # the pattern of a RegexRewrite that replaces the whole path
-
-
-class HeaderEdits(msgspec.Struct, frozen=True):
-    """Header manipulation, applied in the order `remove`, `set` (replace), `add`.
-
-    Names are in lower case. Framing headers, Host and pseudo-headers cannot be edited. Values may contain access log
-    operators such as `%DOWNSTREAM_PEER_URI_SAN%`. Write a literal percent sign as `%%`.
-    """
-
-    set: tuple[tuple[str, str], ...] = ()
-    add: tuple[tuple[str, str], ...] = ()
-    remove: tuple[str, ...] = ()
 
 
 class RegexRewrite(msgspec.Struct, frozen=True):
@@ -85,49 +78,6 @@ class DirectResponse(msgspec.Struct, frozen=True, tag=True):
 
 
 Action = Forward | Redirect | DirectResponse
-
-
-class Mirror(msgspec.Struct, frozen=True):
-    """Request mirroring: a copy of the request goes to another target, and its response is discarded.
-
-    As in Envoy, `-shadow` is appended to the copy's Host header, unless the rule sets `mirror_keeps_host`.
-    """
-
-    target: str
-    percent: float = 100.0
-    port: int = 0  # as in WeightedTarget
-
-
-class Delay(msgspec.Struct, frozen=True):
-    """Fault injection that delays a percentage of requests (response flag DI)."""
-
-    delay_s: float
-    percent: float = 100.0
-
-
-class Abort(msgspec.Struct, frozen=True):
-    """Fault injection that fails a percentage of requests with `status` (flag FI, body `fault filter abort`)."""
-
-    status: int
-    percent: float = 100.0
-
-
-class Cors(msgspec.Struct, frozen=True):
-    """A CORS policy.
-
-    The sidecar responds to preflight requests and adds CORS headers to other responses. If `max_age_s` is None, no
-    maximum age is sent. `expose_all` exposes every header of a response by name. Without `forward_unmatched`, the
-    sidecar also responds to preflights from other origins, without CORS headers.
-    """
-
-    allow_origins: tuple[StringMatch, ...]
-    allow_methods: tuple[str, ...] = ()
-    allow_headers: tuple[str, ...] = ()
-    expose_headers: tuple[str, ...] = ()
-    max_age_s: int | None = None
-    allow_credentials: bool = False
-    expose_all: bool = False
-    forward_unmatched: bool = True
 
 
 class Rule(msgspec.Struct, frozen=True):

@@ -6,17 +6,16 @@ Every ConfigError names the table, the host, the rule and the field.
 import re
 from collections.abc import Collection, Iterable
 
-from mesh.errors import ConfigError, InvalidRequest
+from mesh.filters.checks import HEADER_VALUE, TOKEN, Place, check_not_negative, check_pattern, check_status, check_text
+from mesh.filters.checks import InvalidRoute as InvalidRoute
+from mesh.filters.headers import check_edits
 from mesh.http.head import REQUEST_PARTS
 from mesh.model.claims import is_claim_name
-from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.model.pattern import Pattern
-from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
+from mesh.model.match import NamedMatch, PathMatch, RouteMatch
+from mesh.traffic.policy import RetryPolicy, Timeouts
 from mesh.traffic.route import (
-    Cors,
     DirectResponse,
     Forward,
-    HeaderEdits,
     Redirect,
     RegexRewrite,
     RouteTable,
@@ -29,96 +28,43 @@ REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 BODY_BYTES_MAX = 64 * 1024  # of a direct response; Envoy's limit is 4 KiB
 WEIGHTS_MAX = 2**32 - 1  # Envoy's limit on the sum of the weights
 
-_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")  # RFC 9110 5.6.2
-_VALUE = re.compile(r"[^\x00-\x08\n-\x1f\x7f\U00010000-\U0010ffff]*")  # the allowed range is slow to compile
 _DOMAIN = re.compile(r"\*|\*?[A-Za-z0-9_.-]+|[A-Za-z0-9_.-]+\*|\[[0-9A-Fa-f:.]+\]")
 _HOST = re.compile(r"(?:[A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?")
 _PORT = re.compile(r":[0-9]*$")
 _PATH = re.compile(r"[\x21\x22\x24-\x7e]*")  # visible ASCII except `#`, which starts a fragment
 _SUBSTITUTED = re.compile(r"\\(.?)")
-_PROTECTED = frozenset(
-    (
-        "host", "connection", "keep-alive", "proxy-connection", "te",
-        "trailer", "transfer-encoding", "upgrade", "http2-settings", "content-length", "expect",
-        "x-forwarded-client-cert",
-    )
-)  # fmt: skip
 
 
-class InvalidRoute(ConfigError):
-    """An error in a route table. `part` is the innermost step of its location, and `problem` the rest of the text."""
-
-    part = ""
-    problem = ""
-
-
-class _Place:
-    """A location in a route table, for error messages."""
-
-    __slots__ = ("_part", "_text")
-
-    def __init__(self, text: str, part: str = "") -> None:
-        self._text = text
-        self._part = part
-
-    def inside(self, text: str) -> "_Place":
-        return _Place(f"{self._text}, {text}", text)
-
-    def require(self, holds: object, problem: str) -> None:
-        """Raise ConfigError if `holds` is false. The message contains this location and the text `problem`."""
-        if not holds:
-            error = InvalidRoute(f"{self._text}: {problem}")
-            error.part, error.problem = self._part, problem
-            raise error
-
-
-def _check_pattern(text: str, place: _Place) -> Pattern:
-    try:
-        return Pattern(text)
-    except InvalidRequest as error:
-        place.require(None, f"{text!r} is not a valid RE2 regular expression: {error}")
-        raise
-
-
-def _check_text(match: StringMatch, place: _Place) -> None:
-    if match.kind == "present":
-        place.require(not match.value, f"`present` takes no value, but {match.value!r} is given")
-    elif match.kind == "regex":
-        _check_pattern(match.value, place)
-    else:
-        place.require(match.value or match.kind == "exact", f"`{match.kind}` needs a non-empty value")
-
-
-def _check_named(matches: tuple[NamedMatch, ...], what: str, place: _Place) -> None:
+def _check_named(matches: tuple[NamedMatch, ...], what: str, place: Place) -> None:
     for one in matches:
         here = place.inside(f"{what} {one.name!r}")
         if what == "headers":
-            known = one.name.lower().encode() in REQUEST_PARTS or _TOKEN.fullmatch(one.name)
+            known = one.name.lower().encode() in REQUEST_PARTS or TOKEN.fullmatch(one.name)
             here.require(known or is_claim_name(one.name), "invalid header name")
         here.require(one.name, "the name is empty")
-        _check_text(one.match, here)
+        check_text(one.match, here)
 
 
-def _check_path(path: PathMatch, place: _Place) -> None:
+def _check_path(path: PathMatch, place: Place) -> None:
     if path.kind == "regex":
-        _check_pattern(path.value, place)
+        check_pattern(path.value, place)
         return
     place.require(path.value.startswith("/"), f"{path.value!r} does not begin with /")
     place.require(_PATH.fullmatch(path.value), f"{path.value!r} has characters that are invalid in a path")
     place.require("?" not in path.value, f"{path.value!r} has a query: paths are matched without it")
 
 
-def _check_match(match: RouteMatch, place: _Place) -> None:
+def _check_match(match: RouteMatch, place: Place) -> None:
     if match.path is not None:
         _check_path(match.path, place.inside("path"))
     _check_named(match.headers, "headers", place)
     _check_named(match.query, "query", place)
     for method in match.methods:
-        known = _TOKEN.fullmatch(method) and method == method.upper()
+        known = TOKEN.fullmatch(method) and method == method.upper()
         place.inside("methods").require(known, f"{method!r} is not an upper-case HTTP method")
     for authority in match.authorities:
         here = place.inside("authorities")
-        _check_text(authority, here)
+        check_text(authority, here)
         has_port = authority.kind == "exact" and _PORT.search(authority.value)
         here.require(not has_port, f"{authority.value!r} has a port: hosts are matched without it")
     for scheme in match.schemes:
@@ -127,52 +73,31 @@ def _check_match(match: RouteMatch, place: _Place) -> None:
         place.inside("ports").require(1 <= port <= 65535, f"{port} is outside 1 to 65535")
 
 
-def _check_edits(edits: HeaderEdits, place: _Place) -> None:
-    for field, pairs in (("set", edits.set), ("add", edits.add), ("remove", tuple((one, "") for one in edits.remove))):
-        for name, value in pairs:
-            here = place.inside(f"{field} {name!r}")
-            here.require(not name.startswith(":") and name.lower() not in _PROTECTED, "this header cannot be edited")
-            here.require(_TOKEN.fullmatch(name), "invalid header name")
-            here.require(_VALUE.fullmatch(value), f"{value!r} has characters that are invalid in a header")
-
-
-def _check_percent(percent: float, place: _Place) -> None:
-    place.require(0.0 <= percent <= 100.0, f"{percent} is outside 0 to 100")
-
-
-def _check_status(status: int, place: _Place) -> None:
-    place.require(200 <= status <= 599, f"{status} is outside 200 to 599")
-
-
-def _check_not_negative(seconds: float | None, place: _Place) -> None:
-    place.require(seconds is None or 0.0 <= seconds < float("inf"), f"{seconds} is not a finite, non-negative duration")
-
-
-def _check_host(host: str, place: _Place) -> None:
+def _check_host(host: str, place: Place) -> None:
     place.require(not host or _HOST.fullmatch(host), f"{host!r} is not a valid host")
 
 
-def _check_replacement(path: str, place: _Place) -> None:
+def _check_replacement(path: str, place: Place) -> None:
     place.require(_PATH.fullmatch(path), f"{path!r} has characters that are invalid in a path")
 
 
-def _check_regex_rewrite(rewrite: RegexRewrite, place: _Place) -> None:
-    pattern = _check_pattern(rewrite.pattern, place)
+def _check_regex_rewrite(rewrite: RegexRewrite, place: Place) -> None:
+    pattern = check_pattern(rewrite.pattern, place)
     for match in _SUBSTITUTED.finditer(rewrite.substitution):
         known = match[1] == "\\" or (match[1] in "0123456789" and match[1] and int(match[1]) <= pattern.groups)
         place.require(known, f"{match[0]} in the substitution is not one of the pattern's {pattern.groups} groups")
     _check_replacement(rewrite.substitution, place)
 
 
-def _check_weighted(weighted: WeightedTarget, targets: Collection[str], place: _Place) -> None:
+def _check_weighted(weighted: WeightedTarget, targets: Collection[str], place: Place) -> None:
     place.require(weighted.target in targets, "not a target of this listener")
     place.require(weighted.weight >= 0, f"weight {weighted.weight} is negative")
     _check_host(weighted.host_rewrite, place.inside("host_rewrite"))
-    _check_edits(weighted.request_headers, place.inside("request_headers"))
-    _check_edits(weighted.response_headers, place.inside("response_headers"))
+    check_edits(weighted.request_headers, place.inside("request_headers"))
+    check_edits(weighted.response_headers, place.inside("response_headers"))
 
 
-def _check_forward(forward: Forward, targets: Collection[str], place: _Place) -> None:
+def _check_forward(forward: Forward, targets: Collection[str], place: Place) -> None:
     place.require(forward.targets, "at least one target is required")
     for weighted in forward.targets:
         _check_weighted(weighted, targets, place.inside(f"target {weighted.target!r}"))
@@ -187,7 +112,7 @@ def _check_forward(forward: Forward, targets: Collection[str], place: _Place) ->
     _check_host(forward.host_rewrite, place.inside("host_rewrite"))
 
 
-def _check_redirect(redirect: Redirect, place: _Place) -> None:
+def _check_redirect(redirect: Redirect, place: Place) -> None:
     status = place.inside("status")
     status.require(redirect.status in REDIRECT_STATUSES, f"{redirect.status} is not one of {REDIRECT_STATUSES}")
     scheme = redirect.scheme
@@ -205,31 +130,17 @@ def _check_redirect(redirect: Redirect, place: _Place) -> None:
     place.require(changes, "the redirect does not change the URL and would loop")
 
 
-def _check_direct(direct: DirectResponse, place: _Place) -> None:
-    _check_status(direct.status, place.inside("status"))
+def _check_direct(direct: DirectResponse, place: Place) -> None:
+    check_status(direct.status, place.inside("status"))
     size = len(direct.body.encode())
     place.inside("body").require(size <= BODY_BYTES_MAX, f"{size} bytes are more than {BODY_BYTES_MAX}")
     kind = direct.content_type
     place.inside("content_type").require(
-        _VALUE.fullmatch(kind), f"{kind!r} has characters that are invalid in a header"
+        HEADER_VALUE.fullmatch(kind), f"{kind!r} has characters that are invalid in a header"
     )
 
 
-def _check_cors(cors: Cors, place: _Place) -> None:
-    for origin in cors.allow_origins:
-        _check_text(origin, place.inside("allow_origins"))
-    for field, names in (
-        ("allow_methods", cors.allow_methods),
-        ("allow_headers", cors.allow_headers),
-        ("expose_headers", cors.expose_headers),
-    ):
-        for name in names:
-            place.inside(field).require(_TOKEN.fullmatch(name), f"{name!r} is not a valid method or header name")
-    age_s = cors.max_age_s
-    place.inside("max_age_s").require(age_s is None or age_s >= 0, f"{age_s} is negative")
-
-
-def _check_retry(retry: RetryPolicy, place: _Place) -> None:
+def _check_retry(retry: RetryPolicy, place: Place) -> None:
     place.inside("retries").require(retry.retries >= 0, f"{retry.retries} is negative")
     for status in retry.statuses:
         place.inside("statuses").require(100 <= status <= 599, f"{status} is outside 100 to 599")
@@ -240,24 +151,15 @@ def _check_retry(retry: RetryPolicy, place: _Place) -> None:
         ("backoff_max_s", retry.backoff_max_s),
         ("backoff_min_s", retry.backoff_min_s),
     ):
-        _check_not_negative(seconds, place.inside(field))
+        check_not_negative(seconds, place.inside(field))
 
 
-def _check_rate_limit(limit: RateLimit, place: _Place) -> None:
-    place.inside("tokens_max").require(limit.tokens_max > 0, f"{limit.tokens_max} is not above 0")
-    place.inside("tokens_per_fill").require(limit.tokens_per_fill > 0, f"{limit.tokens_per_fill} is not above 0")
-    place.inside("fill_interval_s").require(limit.fill_interval_s > 0.0, f"{limit.fill_interval_s} is not above 0")
-    _check_status(limit.status, place.inside("status"))
-    _check_percent(limit.enforced_percent, place.inside("enforced_percent"))
-    _check_edits(HeaderEdits(add=limit.response_headers), place.inside("response_headers"))
+def _check_timeouts(timeouts: Timeouts, place: Place) -> None:
+    check_not_negative(timeouts.request_s, place.inside("request_s"))
+    check_not_negative(timeouts.idle_s, place.inside("idle_s"))
 
 
-def _check_timeouts(timeouts: Timeouts, place: _Place) -> None:
-    _check_not_negative(timeouts.request_s, place.inside("request_s"))
-    _check_not_negative(timeouts.idle_s, place.inside("idle_s"))
-
-
-def _check_rule(rule: Rule, targets: Collection[str], place: _Place) -> None:
+def _check_rule(rule: Rule, targets: Collection[str], place: Place) -> None:
     for number, match in enumerate(rule.matches):
         _check_match(match, place.inside(f"match {number}"))
     action = place.inside(type(rule.action).__name__)
@@ -272,28 +174,24 @@ def _check_rule(rule: Rule, targets: Collection[str], place: _Place) -> None:
     if rule.retry is not None:
         _check_retry(rule.retry, place.inside("retry"))
     for mirror in rule.mirrors:
-        here = place.inside(f"mirror {mirror.target!r}")
-        here.require(mirror.target in targets, "not a target of this listener")
-        _check_percent(mirror.percent, here.inside("percent"))
+        mirror.check(targets, place)
     if rule.delay is not None:
-        _check_not_negative(rule.delay.delay_s, place.inside("delay"))
-        _check_percent(rule.delay.percent, place.inside("delay, percent"))
+        rule.delay.check(place)
     if rule.abort is not None:
-        _check_status(rule.abort.status, place.inside("abort"))
-        _check_percent(rule.abort.percent, place.inside("abort, percent"))
+        rule.abort.check(place)
     if rule.cors is not None:
-        _check_cors(rule.cors, place.inside("cors"))
+        rule.cors.check(place.inside("cors"))
     if rule.rate_limit is not None:
-        _check_rate_limit(rule.rate_limit, place.inside("rate_limit"))
+        rule.rate_limit.check(place.inside("rate_limit"))
     _check_levels(rule, place)
 
 
-def _check_levels(level: Rule | VirtualHost | RouteTable, place: _Place) -> None:
-    _check_edits(level.request_headers, place.inside("request_headers"))
-    _check_edits(level.response_headers, place.inside("response_headers"))
+def _check_levels(level: Rule | VirtualHost | RouteTable, place: Place) -> None:
+    check_edits(level.request_headers, place.inside("request_headers"))
+    check_edits(level.response_headers, place.inside("response_headers"))
 
 
-def _check_domains(domains: Iterable[str], taken: set[str], place: _Place) -> None:
+def _check_domains(domains: Iterable[str], taken: set[str], place: Place) -> None:
     for domain in domains:
         lower = domain.lower()
         place.require(_DOMAIN.fullmatch(domain), f"{domain!r} is neither a host, `*.suffix`, `prefix.*` nor `*`")
@@ -307,7 +205,7 @@ def check_routes(table: RouteTable, targets: Collection[str]) -> None:
     `targets` holds the names of the targets that routes may use. Format operators in header values, such as
     `%DOWNSTREAM_PEER_URI_SAN%`, are not checked here. The proxy rejects unknown operators when it compiles the table.
     """
-    whole = _Place(f"route table {table.name!r}")
+    whole = Place(f"route table {table.name!r}")
     _check_levels(table, whole)
     taken: set[str] = set()
     for number, host in enumerate(table.hosts):

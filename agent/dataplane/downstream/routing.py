@@ -11,12 +11,13 @@ from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.mirrors import Mirrors
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.filters.faults.filter import abort_status, delay_s
+from mesh.filters.headers.edits import EditContext, Edits
+from mesh.filters.mirror.filter import mirror_targets
 from mesh.http.fields import first_value, http_date
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.access_log.times import milliseconds
-from mesh.proxy.faults import abort_status, delay_s, mirror_targets
 from mesh.proxy.forwarded import without_internal
-from mesh.proxy.header_edits import EditContext, Edits
 from mesh.proxy.host_counts import Row, no_rows
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Plan, RequestRecord, ResponseFilter

@@ -6,10 +6,10 @@ import time
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import latency_bucket
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.filters.mirror.filter import IN_FLIGHT_MAX, start_mirror
 from mesh.http.head import Headers
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import RequestRecord
-from mesh.proxy.mirror import IN_FLIGHT_MAX, start_mirror
 
 
 class Mirrors:

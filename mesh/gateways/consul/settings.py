@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
+from mesh.filters.headers.edits import compile_edits
 from mesh.gateways.certificates import certificate_problem
 from mesh.gateways.consul.backends import Backend
 from mesh.gateways.consul.conditions import unmet
 from mesh.gateways.model import INVALID_BACKEND, Condition
 from mesh.names import fold
-from mesh.proxy.header_edits import compile_edits
 from mesh.traffic.credentials import CredentialKind, CredentialRef
 from mesh.traffic.edge import TlsOptions, TlsVersion
 from mesh.traffic.effective import Entries

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, InvalidField
+from mesh.filters.headers.edits import compile_value
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.proxy.header_edits import compile_value
 from mesh.resources.gateway_api import linkerd
 from mesh.resources.gateway_api.backends import TargetOf, backend_target
 from mesh.resources.gateway_api.parents import parent_label, service_parents
@@ -157,7 +157,7 @@ def _grpc_path(method: Table) -> PathMatch:
     """Return the path of calls to a gRPC service or method. A missing name matches any. Raises ConfigError."""
     service, name = method.text("service"), method.text("method")
     if not service and not name:
-        raise ConfigError(f"{method.where}: set service, method or both")
+        raise InvalidField(method.where, "set service, method or both")
     if method.text("type") != "RegularExpression":
         if service and name:
             return PathMatch("exact", f"/{service}/{name}")
@@ -218,9 +218,11 @@ def _filters(table: Table) -> dict[str, Table]:
     for given in table.tables("filters"):
         (name,) = given.plain().keys() - {"type"}
         if given.text("type") != FILTER_TYPES[name]:
-            raise ConfigError(f"{given.where}.type: a filter of type {given.text('type')} cannot have the field {name}")
+            raise InvalidField(
+                f"{given.where}.type", f"a filter of type {given.text('type')} cannot have the field {name}"
+            )
         if name in found and name != "requestMirror":
-            raise ConfigError(f"{given.where}: only one {given.text('type')} filter is allowed")
+            raise InvalidField(given.where, f"only one {given.text('type')} filter is allowed")
         found[name] = given.table(name)
     return found
 

@@ -4,10 +4,11 @@ import random
 
 import pytest
 
+from mesh.filters.cors.filter import CorsRules
+from mesh.filters.faults.filter import abort_status, delay_s
+from mesh.filters.mirror.filter import mirror_targets, shadow_authority
 from mesh.http.head import RequestHead
 from mesh.model.match import StringMatch
-from mesh.proxy.cors import CorsRules
-from mesh.proxy.faults import abort_status, delay_s, mirror_targets, shadow_authority
 from mesh.traffic.route import Abort, Cors, Delay, Mirror
 
 ORIGIN = b"https://a.example"

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.http.fields import HOP_BY_HOP, first_value
 from mesh.http.head import REQUEST_PARTS, Headers, RequestHead
 from mesh.proxy.access_log.times import compile_layout
-from mesh.traffic.route import HeaderEdits
 
 # The codec owns framing, rewrites own Host, and the inbound listener owns the caller's identity.
 PROTECTED = HOP_BY_HOP | {b"host", b"expect", b"trailer", b"x-forwarded-client-cert"}

@@ -6,8 +6,11 @@ when its body exceeds the replay buffer before it has a connection. Envoy buffer
 and Mesh does not.
 """
 
+import random
+
+from mesh.filters.faults.filter import is_drawn
+from mesh.filters.mirror import Mirror
 from mesh.http.head import Headers, RequestHead, ResponseHead
-from mesh.proxy.faults import shadow_authority
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Clock, Dispatcher, Plan, Target
 from mesh.proxy.relay import Relay
@@ -109,6 +112,19 @@ class MirrorCaller:
 
 
 _LOOK_S = 5.0  # the longest delay in noticing a deadline
+
+
+def mirror_targets(mirrors: tuple[Mirror, ...], rng: random.Random) -> tuple[str, ...]:
+    """Return the targets that get a copy of this request. Each mirror is sampled independently."""
+    return tuple(mirror.target for mirror in mirrors if is_drawn(mirror.percent, rng))
+
+
+def shadow_authority(authority: bytes) -> bytes:
+    """Return the Host of a mirrored request: `-shadow` is appended to the name, before any port, as in Envoy."""
+    if authority.endswith(b"]"):
+        return authority + b"-shadow"
+    host, colon, port = authority.rpartition(b":")
+    return host + b"-shadow:" + port if colon else authority + b"-shadow"
 
 
 def start_mirror(original: Exchange, dispatcher: Dispatcher, target: Target) -> Exchange:

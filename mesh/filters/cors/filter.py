@@ -5,10 +5,10 @@ is echoed, never `*`. A lone `*` among the methods or headers echoes what the pr
 a `*` literally in a request with credentials.
 """
 
+from mesh.filters.cors import Cors
 from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead
 from mesh.model.matching import compile_string, joined_value
-from mesh.traffic.route import Cors
 
 _ALLOW_ORIGIN = b"access-control-allow-origin"
 _EXPOSE = b"access-control-expose-headers"

@@ -1,0 +1,19 @@
+"""Fault injection as settings of Envoy's fault filter."""
+
+from typing import Final
+
+from mesh.envoy.proto import duration, fraction, typed
+from mesh.envoy.resources import Json
+from mesh.filters.faults import Abort, Delay
+
+FAULT_FILTER: Final = "envoy.filters.http.fault"
+
+
+def fault_settings(delay: Delay | None, abort: Abort | None) -> Json:
+    """Return a route's entry in `typed_per_filter_config`, if it needs one."""
+    faults: Json = {}
+    if delay is not None and delay.delay_s:
+        faults["delay"] = {"fixed_delay": duration(delay.delay_s), "percentage": fraction(delay.percent)}
+    if abort is not None:
+        faults["abort"] = {"http_status": abort.status, "percentage": fraction(abort.percent)}
+    return {FAULT_FILTER: typed("filters.http.fault.v3.HTTPFault", faults)} if faults else {}

@@ -1,0 +1,49 @@
+"""Rate limits as settings of Envoy's local rate limit filter."""
+
+from typing import Final
+
+from mesh.envoy.builder import Builder
+from mesh.envoy.proto import added_header, duration, fraction, present, typed
+from mesh.envoy.resources import Json
+from mesh.filters.rate_limit import RateLimit
+from mesh.traffic.route import Rule
+
+ROUTE_LIMIT_FILTER: Final = "mesh.route_rate_limit"  # a second instance, since a route's limit adds to the listener's
+RATE_LIMIT: Final = "filters.http.local_ratelimit.v3.LocalRateLimit"
+
+_FILL_INTERVAL_S_MIN: Final = 0.05  # Envoy's
+_LIMIT_STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431, *range(500, 509), 510, 511))
+
+
+def rate_limit_settings(builder: Builder, rule: Rule) -> Json:
+    """Return a route's entry in `typed_per_filter_config`, if it needs one."""
+    if rule.rate_limit is None:
+        return {}
+    if len(rule.matches) > 1:
+        builder.approximate(f"the rate limit of the route {rule.name}", "each of its matches has its own bucket")
+    return {ROUTE_LIMIT_FILTER: typed(RATE_LIMIT, http_rate_limit(builder, rule.rate_limit))}
+
+
+def token_bucket(limit: RateLimit) -> Json:
+    """Return a `TokenBucket` with the limit's rate."""
+    factor = 1 if limit.fill_interval_s >= _FILL_INTERVAL_S_MIN else round(1 / limit.fill_interval_s)
+    return {
+        "max_tokens": limit.tokens_max,
+        "tokens_per_fill": limit.tokens_per_fill * factor,
+        "fill_interval": duration(limit.fill_interval_s * factor),
+    }
+
+
+def http_rate_limit(builder: Builder, limit: RateLimit) -> Json:
+    """Return the fields of a `LocalRateLimit`."""
+    if limit.status not in _LIMIT_STATUSES:
+        builder.approximate(f"the status {limit.status} of a rate limit", "Envoy responds with 429")
+    headers = [added_header(name, value.replace("%", "%%")) for name, value in limit.response_headers]
+    return {
+        "stat_prefix": "rate_limit",
+        "status": {"code": limit.status if limit.status in _LIMIT_STATUSES else 429},
+        "token_bucket": token_bucket(limit),
+        "filter_enabled": {"default_value": fraction(100)},
+        "filter_enforced": {"default_value": fraction(limit.enforced_percent)},
+        **present(response_headers_to_add=headers),
+    }
