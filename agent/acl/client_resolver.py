@@ -10,7 +10,7 @@ from agent.acl.resolver import KNOWN_MAX, Kept
 from agent.acl.saved_mode import SavedMode
 from agent.config.acl import DownPolicy
 from agent.rpc.calls import ResolvedToken, ResolveTokenCall
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.subscribers import Subscribers
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.errors import Code, MeshError, NoLeader, OutcomeUnknown, UnknownToken, Unreachable
@@ -130,12 +130,12 @@ class ClientResolver:
         Each change makes the cached tokens outdated, so that they are resolved again on their next use.
         """
         task_status.started()
-        failures = 0
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         while True:
             try:
                 answer = await self._servers.read(GetAclMode(), StandingRead(self._index))
                 self._hear(answer)
-                failures = 0
+                backoff.reset()
                 if self._mode != "off":
                     await self.rights("")  # cache the anonymous token for server outages
             except MeshError as error:
@@ -145,8 +145,7 @@ class ClientResolver:
                     self._mode = "off"
                     self._is_told.set()
                 self.changes.tell()  # the down policy applies now
-                failures += 1
-                await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+                await backoff.sleep()
 
     def _hear(self, answer: Answer[AclMode]) -> None:
         self._hears = True

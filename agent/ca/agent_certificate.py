@@ -17,7 +17,7 @@ import trio
 from agent.ca.agent_authority import proof
 from agent.rpc.calls import JoinAnswer, JoinCall
 from agent.rpc.port_tls import PortTls, Shown
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.ca import agents
 from mesh.errors import MeshError, Refused
@@ -145,7 +145,7 @@ class AgentCertificate:
             await self._keep_valid()
 
     async def _keep_valid(self) -> None:
-        failures = 0
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         if self._port.shown.is_certified:
             self._tell()
         while True:
@@ -157,14 +157,14 @@ class AgentCertificate:
                 trust = await self._source.next(self._port.trust, trio.current_time() + LOOK_S)
                 if trust is not None:
                     self._port.change(trust=trust)
-                failures = 0
+                backoff.reset()
             except MeshError as error:
-                failures += 1
+                pause_s = backoff.fail()
                 if self._needs_certificate():
                     self._on_failure()
-                level = logging.ERROR if isinstance(error, Refused) and failures in (1, 10) else logging.DEBUG
+                level = logging.ERROR if isinstance(error, Refused) and backoff.failures in (1, 10) else logging.DEBUG
                 _LOG.log(level, "this agent has no valid certificate for the cluster: %s", error)
-                await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+                await trio.sleep(pause_s)
 
     def _needs_certificate(self) -> bool:
         """Return whether the certificate is missing, due for renewal, or not signed by the active root."""

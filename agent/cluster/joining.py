@@ -20,7 +20,7 @@ from agent.net.addresses import Address, join_address, split_address
 from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinAnswer, JoinCall, TrustCall, decode_result
 from agent.rpc.port_tls import PortTls, Shown
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import ConfigError, MeshError, OutcomeUnknown, Refused, Unreachable
@@ -76,8 +76,7 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
         # Earlier releases stored no seeds. The token has the servers' hosts, though not their gossip ports.
         guessed = tuple(join_address((host, config.ports.serf_lan)) for host, _ in token.servers)
         return _as_member(config, saved.seeds or guessed)
-    failures, hint = 0, ""
-    rng = runtime.random_source("join-token")
+    backoff, hint = Backoff(RETRY_S_MIN, RETRY_S_MAX, runtime.random_source("join-token")), ""
     while True:
         for server in token.servers:
             try:
@@ -89,8 +88,7 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
                 if isinstance(error, OutcomeUnknown):
                     hint = "; an earlier attempt got no response, and servers before 0.4 count it as a use"
                 _LOG.warning("joining with the join token through %s failed: %s; retrying", join_address(server), error)
-        failures += 1
-        await trio.sleep(backoff_s(failures, rng=rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+        await backoff.sleep()
 
 
 async def _join(

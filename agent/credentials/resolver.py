@@ -11,7 +11,7 @@ from agent.credentials.files import CertificateFiles
 from agent.rpc.credential_calls import PrivateKeyCall
 from agent.state.backends.asking import Datacenter
 from agent.state.follow import follow
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.ca.key_pairs import matching_key_pem
 from mesh.errors import ConfigError, MeshError, NotFound, PermissionDenied, Refused, UnknownToken
 from mesh.gateways.certificates import entry_key, material_in, missing, unusable_ca, unusable_certificate
@@ -107,7 +107,7 @@ class Resolver:
     async def _fetch_key(self) -> None:
         """Request the certificate with its key until the servers grant it."""
         (proxy_id, ref, *_), surroundings = self._use, self._surroundings
-        started, failures = trio.current_time(), 0
+        started, backoff = trio.current_time(), Backoff(KEY_RETRY_S_MIN, KEY_RETRY_S_MAX, surroundings.rng)
         while True:
             backend = surroundings.backend.on_behalf(surroundings.token_of(proxy_id))
             try:
@@ -121,8 +121,7 @@ class Resolver:
             else:
                 self._set(Credential(material.certificate, key, material.ca, material.crl))
                 return
-            failures += 1
-            await trio.sleep(backoff_s(failures, rng=surroundings.rng, first_s=KEY_RETRY_S_MIN, last_s=KEY_RETRY_S_MAX))
+            await backoff.sleep()
 
     async def _follow_files(self, ref: CredentialRef) -> None:
         files = CertificateFiles(ref, with_key=self._use.with_key)

@@ -38,6 +38,7 @@ from agent.sidecars.tracing import tracing_from_environment
 from agent.state.backends.asking import Datacenter
 from agent.state.intention_default import IntentionDefault
 from agent.state.open_requests import OpenRequests
+from agent.system.backoff import Backoff
 from agent.system.cluster_time import ClusterTime
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
@@ -420,17 +421,16 @@ async def keep_running(name: str, run: Callable[[], Awaitable[object]], *, is_ov
 
     Returns when `run` returns and `is_over()` is true. `name` is the component's name in the log.
     """
-    pause_s = RESTART_PAUSE_S
+    backoff = Backoff(RESTART_PAUSE_S, RESTART_PAUSE_S_MAX, steady_s=_STEADY_S)
     while True:
         started = trio.current_time()
         try:
             await run()
             if is_over():
                 return
+            pause_s = backoff.fail(started)
             _LOG.error("the agent component '%s' exited unexpectedly; starting it again in %g s", name, pause_s)
         except Exception:
+            pause_s = backoff.fail(started)
             _LOG.exception("%s crashed; starting it again in %g s", name, pause_s)
-        if trio.current_time() - started > _STEADY_S:
-            pause_s = RESTART_PAUSE_S
         await trio.sleep(pause_s)
-        pause_s = min(RESTART_PAUSE_S_MAX, pause_s * 2)

@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from agent.jwks.fetch import fetch_keys
-from agent.system.backoff import backoff_s, with_jitter
+from agent.system.backoff import Backoff, with_jitter
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
 from mesh.errors import Unreachable
@@ -87,18 +87,17 @@ class KeySets:
                 self._changed = trio.Event()
 
     async def _follow(self, source: KeySource, scope: trio.CancelScope) -> None:
-        failures = 0
+        backoff = Backoff(source.retry_s, source.retry_max_s, self._rng)
         with scope:
             while True:
                 asked_at = trio.current_time()
                 try:
                     keys = await fetch_keys(source)
                 except Unreachable as error:
-                    failures += 1
                     self._failed(source, str(error))
-                    pause_s = backoff_s(failures, rng=self._rng, first_s=source.retry_s, last_s=source.retry_max_s)
+                    pause_s = backoff.fail()
                 else:
-                    failures = 0
+                    backoff.reset()
                     await self._take(source, keys)
                     pause_s = with_jitter(source.refresh_s, self._rng)
                 with trio.move_on_after(pause_s):

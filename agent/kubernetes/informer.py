@@ -12,7 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.kubernetes.client import ApiError, KubeClient
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.errors import Unreachable
 from mesh.kubernetes.deep_json import decoded_to_depth
 from mesh.kubernetes.kinds import Key, Kind
@@ -113,7 +113,7 @@ class Informer(Generic[ObjectT]):
 
     async def run(self) -> None:
         """Follow the API server until cancelled."""
-        failures, rng = 0, random.Random()
+        backoff = Backoff(_RETRY_FIRST_S, _RETRY_LAST_S, random.Random(), steady_s=_RETRY_LAST_S)
         while True:
             began_at, asked_s = trio.current_time(), 0.0
             try:
@@ -128,8 +128,7 @@ class Informer(Generic[ObjectT]):
                     self._version = ""  # too old (410), or too new after a restore of etcd
                 if status != 410:
                     _LOG.warning("cannot watch %s: %s", self.kind.plural, error)
-            failures = 1 if trio.current_time() - began_at > _RETRY_LAST_S else failures + 1
-            await trio.sleep(asked_s + backoff_s(failures, rng=rng, first_s=_RETRY_FIRST_S, last_s=_RETRY_LAST_S))
+            await trio.sleep(asked_s + backoff.fail(began_at))
 
     async def _list(self) -> None:
         found: dict[Key, ObjectT] = {}

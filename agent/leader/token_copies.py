@@ -18,7 +18,7 @@ from agent.rpc.calls import AclCopyCall, AclCopyReport, AclNewsCall, ApplyCall, 
 from agent.state.backends.asking import Datacenter
 from agent.state.backends.writes import LocalWrites
 from agent.state.watches import Watches
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.acl.rights import only_in
 from mesh.errors import Code, DatacenterAway, MeshError, NotFound, Refused, UnknownToken
@@ -96,7 +96,7 @@ class TokenCopies:
         if not self.is_needed:
             await self._take_over()
             return
-        failures = 0
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         self.pause.clear()
         if self._has_tried.is_set():  # reset after an earlier term; an unset event may have waiters
             self._problem, self._has_tried = _SILENT, trio.Event()
@@ -106,9 +106,10 @@ class TokenCopies:
             try:
                 await self._follow()
             except MeshError as error:
-                failures = 1 if not self._problem else failures + 1
+                if not self._problem:
+                    backoff.reset()
                 self._note(str(error))
-                await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+                await backoff.sleep()
 
     async def _take_over(self) -> None:
         """Record that a promoted datacenter no longer replicates, so that a restore replaces all of its ACLs."""

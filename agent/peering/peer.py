@@ -9,7 +9,7 @@ from agent.peering.connection import HANDSHAKE_S, Connection, dial, within
 from agent.peering.context import Context
 from agent.peering.stream import Stream
 from agent.rpc.frames import close_quietly
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.errors import MeshError
 from mesh.model.command import PeeringSet
 from mesh.model.peering import Peering, PeeringState
@@ -39,7 +39,8 @@ class Peer:
         self._changed = trio.Event()
         self._unsynced_at = self._connected_at = trio.current_time()
         self._failure = ""  # the last one since the stream was synchronized
-        self._attempts = 0
+        timing, rng = context.timing, context.runtime.random_source(f"peering/{peering.name}")
+        self._backoff = Backoff(timing.retry_first_s, timing.retry_last_s, rng)
         self._is_deleted_there = False
 
     async def run(self) -> None:
@@ -76,7 +77,8 @@ class Peer:
                     _LOG.debug("the stream with the peer %s ended: %s", self.peering.name, self._failure)
                 finally:
                     if self._is_synced:
-                        self._unsynced_at, self._attempts = trio.current_time(), 0
+                        self._unsynced_at = trio.current_time()
+                        self._backoff.reset()
                     self.stream = None
                     self._notify()
 
@@ -90,7 +92,6 @@ class Peer:
 
     async def _keep_connected(self) -> None:
         context, timing = self._context, self._context.timing
-        rng = context.runtime.random_source(f"peering/{self.peering.name}")
         if self.peering.state == "ESTABLISHING":
             await trio.sleep(timing.first_dial_s)
         while not self._is_deleted_there and (peering := context.current(self.peering)) is not None:
@@ -107,10 +108,7 @@ class Peer:
                     self._notify()
             except Exception:  # the peer chose the addresses, and must not be able to stop this server
                 _LOG.exception("dialing the peer %s failed", peering.name)
-            self._attempts += 1
-            await trio.sleep(
-                backoff_s(self._attempts, rng=rng, first_s=timing.retry_first_s, last_s=timing.retry_last_s)
-            )
+            await self._backoff.sleep()
 
     async def _connect(self, peering: Peering) -> None:
         context = self._context

@@ -11,7 +11,7 @@ from agent.netns.protocol import UNKNOWN_NAMESPACE
 from agent.sidecars.data_plane import DataPlane
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.tracing import Tracing
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
@@ -35,13 +35,12 @@ class Delivery:
         self.has_told = False  # whether any push has succeeded; the manager resets this when it restarts
         self._data_plane = supervisor
         self._tracing = tracing
-        self._rng = rng
         self._is_current = False  # whether the current workers have the configurations in `accepted`
         self._changes = 0  # of the workers or the directory
         self._refused: dict[str, SidecarConfig] = {}  # rejected configurations; not retried before `retry_at`
         # rejected configurations with the reason, for `refusal`
         self._refusals: dict[str, tuple[SidecarConfig, str]] = {}
-        self._failures = 0
+        self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
         self._pushing_since = float("inf")  # the start of the first push after the last one that the workers got
         self._directory: dict[str, str] = {}
 
@@ -110,7 +109,7 @@ class Delivery:
         if self._refused or self.taken:
             self._retry_later()
         else:
-            self._failures = 0
+            self._backoff.reset()
 
     def _without_refused(self, wanted: Mapping[str, SidecarConfig]) -> dict[str, SidecarConfig]:
         """Replace each rejected configuration with the one that is served, or omit it if none is served.
@@ -179,6 +178,4 @@ class Delivery:
     def _retry_later(self) -> None:
         if self.retry_at != float("inf"):
             return  # other changes do not postpone a scheduled retry
-        self._failures += 1
-        pause_s = backoff_s(self._failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
-        self.retry_at = trio.current_time() + pause_s
+        self.retry_at = trio.current_time() + self._backoff.fail()

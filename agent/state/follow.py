@@ -9,7 +9,7 @@ from typing import NoReturn, Protocol
 import trio
 
 from agent.state.backend import Backend
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.errors import MeshError, NoLeader
 from mesh.model.query import Answer, AnswerT, Asks, Consistency, ReadOptions, StandingRead
 
@@ -60,7 +60,7 @@ async def follow_reads(
 
     `name` is the query's name for log messages.
     """
-    index, failures = 0, 0
+    index, backoff = 0, Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, rng)
     known: Answer[AnswerT] | None = None
     stale = False
     while True:
@@ -71,13 +71,12 @@ async def follow_reads(
             answer = await read(options)
         except MeshError as error:
             contact(reached=False)
-            failures += 1
             stale = not stale and index == 0 and isinstance(error, NoLeader)  # in turn, since a leader may be back
-            pause_s = backoff_s(failures, rng=rng, first_s=BACKOFF_S_MIN, last_s=BACKOFF_S_MAX)
+            pause_s = backoff.fail()
             if trio.current_time() - started >= _HELD_S:
                 pause_s = 0.0
             _LOG.log(
-                logging.WARNING if failures == 3 else logging.DEBUG,
+                logging.WARNING if backoff.failures == 3 else logging.DEBUG,
                 "%s: %s; keeping the last answer, trying again in %.1f s",
                 name,
                 error,
@@ -86,7 +85,8 @@ async def follow_reads(
             await trio.sleep(pause_s)
             continue
         contact(reached=True)
-        failures, stale = 0, False
+        backoff.reset()
+        stale = False
         if answer.meta.index < index:
             index = 0  # the index went backwards (a snapshot was restored), so deliver the result
         # Compare values too: servers that restarted without their data may have reached the same index.

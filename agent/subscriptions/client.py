@@ -13,7 +13,7 @@ from agent.logs.repeats import RepeatedLog
 from agent.rpc.connection import Connection, leaves_of, open_connection
 from agent.rpc.frames import ANSWER_BYTES_MAX, FrameStream, Purpose, close_quietly, frame, send_all
 from agent.rpc.port_tls import PortTls, is_secured_alike
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff, backoff_s
 from agent.system.slices import run_sliced
 from agent.system.subscribers import Subscribers
 from agent.telemetry import Metrics
@@ -80,7 +80,7 @@ class SubscriptionClient:
         self._scope = trio.CancelScope()
         self._due = trio.Event()
         self._failed_at: dict[str, float] = {}
-        self._failures = 0
+        self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
         self._is_planned_end = self._is_resumed = False
         self._complete_at = self._received_at = 0.0
         self._leave_at = self._acknowledge_by = math.inf
@@ -113,9 +113,7 @@ class SubscriptionClient:
             await self._use(server)
             if not self._is_planned_end:
                 self._failed_at[server.node_id] = trio.current_time()
-                self._failures += 1
-                pause_s = backoff_s(self._failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
-                await trio.sleep(pause_s + self._rng.uniform(0, self._spread_s()))
+                await trio.sleep(self._backoff.fail() + self._rng.uniform(0, self._spread_s()))
 
     def _end_soon(self) -> None:
         """End a stream that still works, at a random time, and reconnect without a pause."""
@@ -227,14 +225,16 @@ class SubscriptionClient:
         self._complete_at = now - batch.age_s
         is_acknowledged = self.subscriber.acknowledged != acknowledged
         if is_acknowledged:
-            self._failures, self._acknowledge_by = 0, math.inf
+            self._backoff.reset()
+            self._acknowledge_by = math.inf
             self.wake()
         elif batch.is_current and now > self._acknowledge_by:
             raise Unreachable(f"the server did not acknowledge a request within {ACKNOWLEDGE_S:.0f} s")
         if batch.is_current:
             self._leave_at = math.inf
         else:
-            stay_s = backoff_s(self._failures + 1, rng=self._rng, first_s=STALE_STAY_S_MIN, last_s=STALE_STAY_S_MAX)
+            attempt = self._backoff.failures + 1
+            stay_s = backoff_s(attempt, rng=self._rng, first_s=STALE_STAY_S_MIN, last_s=STALE_STAY_S_MAX)
             self._leave_at = min(self._leave_at, now + stay_s)
             self._acknowledge_by += HEARTBEAT_S
         self._is_resumed |= is_acknowledged

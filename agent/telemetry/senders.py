@@ -14,7 +14,7 @@ from typing import Literal
 import trio
 
 from agent.net.addresses import UNIX_PREFIX, split_address
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.telemetry.metrics import INTERVAL_S, EventKind, Labels, MetricEvent, Metrics
 
 _LOG = logging.getLogger("mesh.telemetry")
@@ -67,13 +67,12 @@ class MetricSender:
         self._metrics = metrics
         self._protocol = protocol
         self._address = address
-        self._rng = rng
+        self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng, steady_s=STEADY_S)
         self._hostname = hostname
         self._form = partial(dogstatsd_line, tags) if protocol == "dogstatsd" else statsd_line
 
     async def run(self) -> None:
         """Send metrics until cancelled, reconnecting after failures."""
-        failures = 0
         while True:
             started_s = trio.current_time()
             try:
@@ -81,13 +80,13 @@ class MetricSender:
                     await self._send_to(collector)
             except (OSError, trio.TooSlowError) as error:
                 # Over UDP, connecting always succeeds and only a later send fails, so go by the connection's age.
-                failures = 1 if trio.current_time() - started_s > STEADY_S else failures + 1
-                if failures == 1:
+                pause_s = self._backoff.fail(started_s)
+                if self._backoff.failures == 1:
                     reason = str(error) or f"timed out after {WAIT_S_MAX:g} s"
                     _LOG.warning(
                         "cannot send metrics to %s at %s: %s; trying again", self._protocol, self._address, reason
                     )
-            await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+                await trio.sleep(pause_s)
 
     async def _connect(self) -> trio.socket.SocketType:
         kind = socket.SOCK_STREAM if self._protocol == "statsite" else socket.SOCK_DGRAM

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Observed, ObservedReply
 from agent.rpc.traffic_calls import EdgesAsked, EdgesPollCall
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker
 from mesh.authz.observed import MINUTES, ObservedListener, merged
@@ -181,20 +181,18 @@ class EdgeReporter:
 
     async def run(self) -> None:
         """Respond to the leader's queries until cancelled."""
-        failures = 0
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         call = EdgesPollCall(self._node)
         while True:
             try:
                 hold_s = self._rng.uniform(EdgesPollCall.wait_s / 2, EdgesPollCall.wait_s)
                 asked = await self._backend.poll_edges(replace(call, hold_s=hold_s))
-                failures = 0
+                backoff.reset()
                 call = await self._answer(asked)
             except MeshError as error:
-                failures += 1
                 call = EdgesPollCall(self._node)
                 _LOG.debug("polling the leader for traffic queries failed: %s", error)
-                pause_s = backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
-                await trio.sleep(pause_s + self._rng.uniform(0.0, self._cluster_size() / RETRIES_PER_S))
+                await trio.sleep(backoff.fail() + self._rng.uniform(0.0, self._cluster_size() / RETRIES_PER_S))
 
     async def _answer(self, asked: EdgesAsked) -> EdgesPollCall:
         call = EdgesPollCall(self._node, asked.question)

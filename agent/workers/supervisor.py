@@ -17,7 +17,7 @@ import trio
 
 from agent.dataplane.control import Drain, Ping, Pong
 from agent.netns.client import BrokerClient
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.workers.adoption import Adoption
@@ -293,7 +293,7 @@ class WorkerSupervisor:
 
     async def _keep(self, place: Place, nursery: trio.Nursery) -> None:
         """Keep a proxy worker process running in the slot `place`, restarting it with backoff when it exits."""
-        failures = 0
+        backoff = Backoff(RESTART_S_MIN, RESTART_S_MAX, self._rng, steady_s=STEADY_S)
         while not self._stopping:
             worker = place.worker or await self._adoption.reconnect(place, nursery)
             if worker is None:
@@ -307,11 +307,10 @@ class WorkerSupervisor:
                 await self._live(place, worker or await self._start(nursery))
             except Unreachable as error:
                 _LOG.error("%s", error)
-            failures = 1 if trio.current_time() - started > STEADY_S else failures + 1
-            if failures >= FAILURES_MAX:
+            pause_s = backoff.fail(started)
+            if backoff.failures >= FAILURES_MAX:
                 self._sockets.close_place(place.number)
                 await self._drainer.drain_failed(place)
-            pause_s = backoff_s(failures, rng=self._rng, first_s=RESTART_S_MIN, last_s=RESTART_S_MAX)
             if not self._stopping:
                 self._metrics.restarts.tell()
                 _LOG.warning(

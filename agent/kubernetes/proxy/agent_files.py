@@ -12,7 +12,7 @@ import trio
 
 from agent.ca.agent_certificate import load_identity
 from agent.kubernetes.proxy.controller_client import ControllerClient
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.errors import ConfigError, MeshError
 from mesh.kubernetes.catalog import KUBERNETES
@@ -57,14 +57,15 @@ async def admit(controller: ControllerClient, data_dir: Path, rng: random.Random
     path = data_dir / "admission.json"
     if path.exists() and load_identity(data_dir).chain_pem:
         return path
-    failures = 0
+    backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
     while True:
         try:
             admission = await controller.join()
         except MeshError as error:
-            failures += 1
-            _LOG.log(logging.WARNING if failures % 10 == 1 else logging.DEBUG, "cannot join yet: %s; retrying", error)
-            await trio.sleep(backoff_s(failures, rng=rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+            pause_s = backoff.fail()
+            level = logging.WARNING if backoff.failures % 10 == 1 else logging.DEBUG
+            _LOG.log(level, "cannot join yet: %s; retrying", error)
+            await trio.sleep(pause_s)
         else:
             return _write(path, msgspec.json.encode(admission.config))
 

@@ -10,7 +10,7 @@ import trio
 
 from agent.kubernetes.proxy.controller_client import ControllerClient
 from agent.kubernetes.proxy.registrar import Registrar
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
 from mesh.errors import MeshError
@@ -49,17 +49,18 @@ class Pods:
             await self._follow(rng)
 
     async def _follow(self, rng: random.Random) -> NoReturn:
-        version, failures = "", 0
+        version, backoff = "", Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
         while True:
             try:
                 assignment = await self.controller.assignment(version)
             except MeshError as error:
-                failures += 1
-                level = logging.WARNING if failures % 20 == 2 else logging.DEBUG
+                pause_s = backoff.fail()
+                level = logging.WARNING if backoff.failures % 20 == 2 else logging.DEBUG
                 _LOG.log(level, "%s; running pods keep their configuration", error)
-                await trio.sleep(backoff_s(failures, rng=rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+                await trio.sleep(pause_s)
                 continue
-            version, failures = assignment.version, 0
+            version = assignment.version
+            backoff.reset()
             self.roster.assign(assignment.enrollments, trio.current_time())
             self._changed()
 

@@ -3,7 +3,7 @@
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NoReturn
 from urllib.parse import quote
@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from agent.kubernetes.agent_client import AgentClient, AgentError
+from agent.system.backoff import Backoff
 from mesh.errors import MeshError
 from mesh.kubernetes.registration import Instance, readiness_check_id
 from mesh.model.kubernetes_services import STILL_SERVING
@@ -47,7 +48,7 @@ class _Progress:
     health: _Health | None = None
     unserved_since: float = math.inf
     error: str = ""
-    failures: int = 0
+    backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S_MIN, RETRY_S_MAX))
     retry_at: float = 0.0
 
 
@@ -159,11 +160,10 @@ class Registrar:
         except MeshError as error:
             if str(error) != progress.error:
                 _LOG.warning("instance %s: %s; retrying", key, error)
-            pause_s = min(RETRY_S_MAX, RETRY_S_MIN * 2 ** min(progress.failures, 16))
-            progress.error, progress.retry_at = str(error), trio.current_time() + pause_s
-            progress.failures += 1
+            progress.error, progress.retry_at = str(error), trio.current_time() + progress.backoff.fail()
         else:
-            progress.error, progress.failures = "", 0
+            progress.error = ""
+            progress.backoff.reset()
             self._changed_at = trio.current_time()
 
     async def _register(self, instance: Instance) -> None:

@@ -14,7 +14,7 @@ from agent.leader.replication.pause import Pause
 from agent.rpc.failures import is_unknown_to_server
 from agent.rpc.replication_calls import EntryBatchCall
 from agent.state.watches import Watches
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.errors import DatacenterAway, MeshError, Refused, TooNew
 from mesh.model.command import Command, CommandResult, Rejected, ReplicationSet
 from mesh.model.formats import knows
@@ -136,18 +136,17 @@ class EntryFollower:
 
     async def _follow(self, set_index: int) -> None:
         self._cursor, self._began_at, self.succeeded_at, self.problem = None, trio.current_time(), None, ""
-        failures = 0
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         try:
             while True:
                 try:
                     if not await self._take_batch():
                         continue
-                    failures = 0
+                    backoff.reset()
                     self._note("", set_index)
                 except MeshError as error:
-                    failures += 1
                     self._note(str(error), set_index)
-                    await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX))
+                    await backoff.sleep()
         finally:
             self._began_at = None
             self.pause.clear()

@@ -18,7 +18,7 @@ from agent.state.backends.formats import require_known_by_living
 from agent.state.backends.remote import RETRY_S_MIN, ElsewhereBackend, RemoteBackend
 from agent.state.request_limits import CallRate
 from agent.subscriptions.views import Views
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.retry_queue import RetryQueue
 from agent.telemetry import Metrics
 from mesh.errors import Code, LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
@@ -149,7 +149,7 @@ class ClientBackend(RemoteBackend):
             self._metrics.count("consul.client.rpc.exceeded")
             raise LimitExceeded("RPC rate limit exceeded")
         until = trio.current_time() + self._hold_s
-        failures, is_blocking = 0, timeout_s > RPC_TIMEOUT_S
+        backoff, is_blocking = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng), timeout_s > RPC_TIMEOUT_S
         while True:
             server = self._servers.preferred()
             self._metrics.count("consul.client.rpc")
@@ -177,8 +177,7 @@ class ClientBackend(RemoteBackend):
             if trio.current_time() >= until or (server is None and self.is_alone()):
                 self._metrics.count("consul.client.rpc.failed")
                 raise error
-            failures += 1
-            pause_s = backoff_s(failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
+            pause_s = backoff.fail()
             if isinstance(error, Throttled):  # concerns only this call, so its retry tells nothing about the others
                 await trio.sleep(pause_s)
             else:
