@@ -3,18 +3,13 @@
 from collections.abc import Collection, Iterable, Mapping
 from typing import cast
 
-import trio
-
-from agent.ca.declarations import LeafKey
 from agent.gateways.backends import scope_queries
-from agent.gateways.source import REFUSAL_CHECK_S, GatewayHost, Registration, Waiting, Wanted
+from agent.gateways.source import GatewayHost, GatewaySource, Registration, Waiting, Wanted
 from agent.net.addresses import split_address
-from agent.sidecars.certificates import SidecarCertificates
 from agent.sidecars.facts import ClusterFacts, health_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
-from agent.sidecars.scopes import sidecar_scopes
 from agent.system.turn import Turn
-from mesh.model.catalog import Service, VirtualIp
+from mesh.model.catalog import VirtualIp
 from mesh.model.destinations import is_local
 from mesh.model.mesh_gateways import is_authorized
 from mesh.model.query import Asks, ListNodes, ListVirtualIps
@@ -23,7 +18,6 @@ from mesh.model.scopes import service_scope
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.facts import SidecarFacts
-from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayFacts, MeshGatewayRenderer
 
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
@@ -33,14 +27,11 @@ _UNAUTHORIZED = (
 )
 
 
-class MeshGatewaySource:
-    """The source of one mesh gateway. Its users in `cluster` begin with `key`, and each service is one of them."""
+class MeshGatewaySource(GatewaySource):
+    """The source of one mesh gateway. Each service is one of its users in `cluster`."""
 
     def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
-        self._key = key
-        self._host = host
-        self._cluster = cluster
-        self._certificates = SidecarCertificates(host.leaves)
+        super().__init__(key, host, cluster)
         self._renderer = MeshGatewayRenderer()
         self._listed: tuple[VirtualIp, ...] = ()
         self._users: dict[str, str] = {}  # by case-folded service name
@@ -50,17 +41,15 @@ class MeshGatewaySource:
         self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
     ) -> Wanted | Waiting:
         host, cluster = self._host, self._cluster
-        service = as_proxy(registration.service, cluster.chains.config)
-        self._certificates.assign(self._key, LeafKey(service.service, registration.declaration))
-        self._certificates.settle()
-        if not self._follow_own(service) or not registration.is_served(service):
+        service = self._as_proxy(registration, cluster.chains.config)
+        assert service.proxy is not None
+        nodes = () if LOCAL_NETWORKS in service.proxy.config else (_NODES,)
+        has_arrived = self._follow_own(service, (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS, *nodes))
+        if not has_arrived or not registration.is_served(service):
             return Waiting()
         await self._follow_services(cluster.value(_SERVICES, ()))
-        leaf = self._certificates.leaf(self._key)
-        if leaf is None:
-            refusal = self._certificates.refusal(self._key)
-            reason = f"the gateway has no certificate: {refusal}" if refusal else ""
-            return Waiting(reason, trio.current_time() + REFUSAL_CHECK_S)
+        if isinstance(leaf := self._own_leaf(), Waiting):
+            return leaf
         waiting = cluster.waiting()
         # A service waits again when its namespace changes, and must keep its routes meanwhile.
         loaded = [name for name, user in self._users.items() if user not in waiting or name in self._loaded]
@@ -88,20 +77,9 @@ class MeshGatewaySource:
         return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings))
 
     def close(self) -> None:
-        for user in (self._key, *self._users.values()):
+        for user in self._users.values():
             self._cluster.follow(user, ())
-        self._certificates.clear()
-
-    def _follow_own(self, service: Service) -> bool:
-        """Follow the gateway's settings and the lists of services and clusters. Return whether they have arrived."""
-        cluster = self._cluster
-        assert service.proxy is not None
-        queries = scope_queries(sidecar_scopes(service, service.proxy, (), cluster.chains))
-        queries += cast(tuple[Asks[object], ...], (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS))
-        if LOCAL_NETWORKS not in service.proxy.config:
-            queries.append(cast(Asks[object], _NODES))
-        cluster.follow(self._key, queries)
-        return cluster.has_entries and self._key not in cluster.waiting()
+        super().close()
 
     async def _follow_services(self, listed: tuple[VirtualIp, ...]) -> None:
         """Follow the instances and the resolvers of exactly these services."""

@@ -1,16 +1,17 @@
 """The source of a gateway's configuration, which follows the cluster state that it depends on and renders it."""
 
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from dataclasses import replace as with_fields
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 from msgspec.structs import replace
 
 from agent.ca.declarations import Declaration, LeafKey
-from agent.ca.leaves import LeafManager
+from agent.ca.leaves import Leaf, LeafManager
 from agent.credentials.store import Credentials
 from agent.gateways.backends import Backends, scope_queries
 from agent.gateways.tokens import GatewayTokens
@@ -35,7 +36,7 @@ from mesh.gateways.key_access import file_key_rules
 from mesh.gateways.reports import ListenerProblem
 from mesh.gateways.sockets import Member
 from mesh.jwt.rules import KeySource
-from mesh.model.catalog import EDGE_KINDS, Proxy, Service
+from mesh.model.catalog import EDGE_KINDS, Service
 from mesh.model.destinations import is_local
 from mesh.model.owners import is_run_by_nomad
 from mesh.model.query import Asks, ListIntentions, ListServiceHealth
@@ -131,15 +132,67 @@ class Source(Protocol):
         """Stop following anything."""
 
 
-class EdgeSource:
-    """The source of an API gateway or an ingress gateway. Its users in `cluster` begin with `key`."""
+class GatewaySource(Source):
+    """What every kind of gateway follows: its certificate, its own settings and its JWT keys.
 
-    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts, compiler: GatewayCompiler) -> None:
+    The source's users in `cluster` begin with `key`.
+    """
+
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
         self._key = key
         self._host = host
         self._cluster = cluster
-        self._renderer = GatewayRenderer(host.facts.datacenter, compiler)
         self._certificates = SidecarCertificates(host.leaves)
+        self._key_sources: tuple[KeySource, ...] = ()
+
+    def close(self) -> None:
+        self._cluster.follow(self._key, ())
+        self._follow_keys(())
+        self._certificates.clear()
+
+    def _as_proxy(self, registration: Registration, config: EffectiveConfig) -> Service:
+        """Request the gateway's certificate, and return its service with the proxy defaults applied."""
+        self._certificates.assign(self._key, LeafKey(registration.service.service, registration.declaration))
+        self._certificates.settle()
+        return as_proxy(registration.service, config)
+
+    def _follow_own(self, service: Service, queries: Iterable[Asks[Any]], *scopes: str) -> bool:
+        """Follow the gateway's settings, and the given queries and scopes. Return whether all have arrived."""
+        cluster = self._cluster
+        assert service.proxy is not None
+        own = sidecar_scopes(service, service.proxy, (), cluster.chains)
+        cluster.follow(self._key, (*scope_queries((*scopes, *own)), *queries))
+        return cluster.has_entries and self._key not in cluster.waiting()
+
+    def _own_leaf(self) -> Leaf | Waiting:
+        """Return the gateway's certificate, or the reason why it has none yet."""
+        if (leaf := self._certificates.leaf(self._key)) is not None:
+            return leaf
+        refusal = self._certificates.refusal(self._key)
+        reason = f"the gateway has no certificate: {refusal}" if refusal else ""
+        return Waiting(reason, trio.current_time() + REFUSAL_CHECK_S)
+
+    def _own_facts(self, service: Service, leaf: Leaf, config: EffectiveConfig) -> SidecarFacts:
+        """Return the inputs for rendering a gateway that authorizes its clients."""
+        host = self._host
+        return SidecarFacts(
+            replace(host.facts, default_allow=host.intention_default.policy == "allow"), service, 0, host.leaves.roots,
+            leaf.certificate_pem, leaf.private_key_pem, (), config, {}, keys=host.key_sets.keys,
+            remotes=self._cluster.value(REMOTE_CLUSTERS, ()),
+        )  # fmt: skip
+
+    def _follow_keys(self, sources: tuple[KeySource, ...]) -> None:
+        if sources != self._key_sources:
+            self._key_sources = sources
+            self._host.key_sets.follow(sources, self._key)
+
+
+class EdgeSource(GatewaySource):
+    """The source of an API gateway or an ingress gateway."""
+
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts, compiler: GatewayCompiler) -> None:
+        super().__init__(key, host, cluster)
+        self._renderer = GatewayRenderer(host.facts.datacenter, compiler)
         self._compiler = compiler
         self._backends = Backends(key, cluster)
         self._has_wildcard = False
@@ -147,7 +200,6 @@ class EdgeSource:
         self._resumes_at = 0.0
         self._proxy_id = ""
         self._loading_until: float | None = None
-        self._key_sources: tuple[KeySource, ...] = ()
 
     async def render(
         self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
@@ -165,17 +217,12 @@ class EdgeSource:
         self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
     ) -> Wanted | Waiting:
         cluster, key, config = self._cluster, self._key, self._backends.begin()
-        self._certificates.assign(key, LeafKey(registration.service.service, registration.declaration))
-        self._certificates.settle()
-        service = as_proxy(registration.service, config)
+        service = self._as_proxy(registration, config)
         assert service.proxy is not None
-        if not self._follow_own(service, service.proxy) or not registration.is_served(service):
+        if not self._follow_routes(service) or not registration.is_served(service):
             return Waiting()  # without its policies, the gateway would allow every client
-        leaf = self._certificates.leaf(key)
-        if leaf is None:
-            refusal = self._certificates.refusal(key)
-            reason = f"the gateway has no certificate: {refusal}" if refusal else ""
-            return Waiting(reason, trio.current_time() + REFUSAL_CHECK_S)
+        if isinstance(leaf := self._own_leaf(), Waiting):
+            return leaf
         named_leaf = self._named_leaf(service.service)
         if needs_all and not self._certificates.is_complete:
             return Waiting(until=trio.current_time() + REFUSAL_CHECK_S)
@@ -193,10 +240,8 @@ class EdgeSource:
         ) is not None:
             return late
         credentials = self._host.credentials.of(service.service_id)
-        host = replace(self._host.facts, default_allow=self._host.intention_default.policy == "allow")
-        own = SidecarFacts(
-            host, service, 0, self._host.leaves.roots, leaf.certificate_pem, leaf.private_key_pem, (),
-            config, {}, keys=self._host.key_sets.keys, calls=cluster.value(calls_of(service.service), ()),
+        own = with_fields(
+            self._own_facts(service, leaf, config), calls=cluster.value(calls_of(service.service), ()),
             credentials=credentials, remotes=remotes, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
         )  # fmt: skip
         facts = GatewayFacts(
@@ -228,24 +273,21 @@ class EdgeSource:
 
     def close(self) -> None:
         self._backends.close()
-        self._cluster.follow(self._key, ())
-        self._follow_keys(())
         self._host.credentials.follow(self._proxy_id)
-        self._certificates.clear()
+        super().close()
 
-    def _follow_own(self, service: Service, proxy: Proxy) -> bool:
+    def _follow_routes(self, service: Service) -> bool:
         """Follow the routes and the policies of the gateway itself. Return whether they have arrived."""
-        cluster = self._cluster
-        queries = scope_queries((GATEWAYS, *sidecar_scopes(service, proxy, (), cluster.chains)))
-        queries.append(cast(Asks[object], calls_of(service.service)))  # for the backends that have no sidecar
-        queries += cast(tuple[Asks[object], ...], (REMOTE_CLUSTERS, MESH_GATEWAYS))
+        calls = calls_of(service.service)  # for the backends that have no sidecar
+        queries: list[Asks[Any]] = [calls, REMOTE_CLUSTERS, MESH_GATEWAYS]
         if self._has_mesh_callers:  # any name under a wildcard host may have intentions
-            queries.append(cast(Asks[object], ListIntentions()))
-        cluster.follow(self._key, (*queries, cast(Asks[object], MESH_SERVICES)) if self._has_wildcard else queries)
-        if not cluster.has_entries or self._key in cluster.waiting():
+            queries.append(ListIntentions())
+        if self._has_wildcard:
+            queries.append(MESH_SERVICES)
+        if not self._follow_own(service, queries, GATEWAYS):
             return False
         if self._has_wildcard:
-            names = (row.service for row in cluster.value(MESH_SERVICES, ()))
+            names = (row.service for row in self._cluster.value(MESH_SERVICES, ()))
             self._compiler.set_mesh_services(frozenset(filter(is_local, names)))
         return True
 
@@ -297,11 +339,6 @@ class EdgeSource:
         if needs_all:
             return Waiting()
         return Waiting(until=self._loading_until) if now < self._loading_until else None
-
-    def _follow_keys(self, sources: tuple[KeySource, ...]) -> None:
-        if sources != self._key_sources:
-            self._key_sources = sources
-            self._host.key_sets.follow(sources, self._key)
 
 
 def _other_kinds(service: Service, config: EffectiveConfig) -> Iterator[str]:

@@ -10,20 +10,16 @@ from msgspec.structs import replace
 
 from agent.ca.declarations import Declaration, LeafKey
 from agent.gateways.backends import scope_queries
-from agent.gateways.source import REFUSAL_CHECK_S, GatewayHost, Registration, Waiting, Wanted
-from agent.sidecars.certificates import SidecarCertificates
+from agent.gateways.source import REFUSAL_CHECK_S, GatewayHost, GatewaySource, Registration, Waiting, Wanted
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
-from mesh.jwt.rules import KeySource
-from mesh.model.catalog import Service
 from mesh.model.query import Asks, GetCatalogSummary, ListServiceHealth
 from mesh.model.scopes import ANY_LABEL, GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.facts import SidecarFacts
-from mesh.proxyconfig.gateway import as_proxy
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.terminating import (
@@ -49,46 +45,32 @@ class _Rendered(NamedTuple):
     result: RenderedLink
 
 
-class TerminatingSource:
-    """The source of one terminating gateway. Its users in `cluster` begin with `key`."""
+class TerminatingSource(GatewaySource):
+    """The source of one terminating gateway."""
 
     def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
-        self._key = key
-        self._host = host
-        self._cluster = cluster
-        self._certificates = SidecarCertificates(host.leaves)
+        super().__init__(key, host, cluster)
         self._proxy_id = ""
         self._links: dict[str, Link] = {}  # by user
         self._rendered: dict[str, _Rendered] = {}
-        self._key_sources: tuple[KeySource, ...] = ()
 
     async def render(
         self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
     ) -> Wanted | Waiting:
         host, config = self._host, self._cluster.chains.config
-        service = as_proxy(registration.service, config)
-        self._certificates.assign(self._key, LeafKey(service.service, registration.declaration))
-        self._certificates.settle()
-        if (
-            not self._follow_own(service)
-            or not registration.is_served(service)
-            or host.intention_default.policy is None
-        ):
+        service = self._as_proxy(registration, config)
+        catalog = (_CATALOG,) if has_wildcard(service.service, config) else ()
+        has_arrived = self._follow_own(service, (REMOTE_CLUSTERS, *catalog), GATEWAYS)
+        if not has_arrived or not registration.is_served(service) or host.intention_default.policy is None:
             return Waiting()
+        if isinstance(leaf := self._own_leaf(), Waiting):
+            return leaf
         again = trio.current_time() + REFUSAL_CHECK_S
-        leaf = self._certificates.leaf(self._key)
-        if leaf is None:
-            refusal = self._certificates.refusal(self._key)
-            return Waiting(f"the gateway has no certificate: {refusal}" if refusal else "", again)
         summary = self._cluster.answer(_CATALOG)
         links = links_of(service.service, config, () if summary is None else summary.value.services)
         warnings = [f"only the first {LINKS_MAX} linked services are served"] if len(links) > LINKS_MAX else []
         self._follow_links(service.service_id, links[:LINKS_MAX])
-        own = SidecarFacts(
-            replace(host.facts, default_allow=host.intention_default.policy == "allow"), service, 0, host.leaves.roots,
-            leaf.certificate_pem, leaf.private_key_pem, (), config, {}, keys=host.key_sets.keys,
-            remotes=self._cluster.value(REMOTE_CLUSTERS, ()),
-        )  # fmt: skip
+        own = self._own_facts(service, leaf, config)
         waiting = self._cluster.waiting()
         results = [self._render_link(user, own, is_known=user not in waiting) for user in self._links]
         if needs_all and None in results:
@@ -105,20 +87,7 @@ class TerminatingSource:
 
     def close(self) -> None:
         self._follow_links(self._proxy_id, [])
-        self._cluster.follow(self._key, ())
-        self._follow_keys(())
-        self._certificates.clear()
-
-    def _follow_own(self, service: Service) -> bool:
-        """Follow the gateway's entry, and the catalog if that has a wildcard. Return whether they have arrived."""
-        cluster = self._cluster
-        assert service.proxy is not None
-        queries = scope_queries((GATEWAYS, *sidecar_scopes(service, service.proxy, (), cluster.chains)))
-        queries.append(cast(Asks[object], REMOTE_CLUSTERS))
-        if has_wildcard(service.service, cluster.chains.config):
-            queries.append(cast(Asks[object], _CATALOG))
-        cluster.follow(self._key, queries)
-        return cluster.has_entries and self._key not in cluster.waiting()
+        super().close()
 
     def _follow_links(self, proxy_id: str, links: list[Link]) -> None:
         """Follow the instances, the rules, the certificate and the files of exactly these services."""
@@ -181,8 +150,3 @@ class TerminatingSource:
             )
             former = self._rendered[user] = _Rendered(inputs, result)
         return former.result
-
-    def _follow_keys(self, sources: tuple[KeySource, ...]) -> None:
-        if sources != self._key_sources:
-            self._key_sources = sources
-            self._host.key_sets.follow(sources, self._key)
