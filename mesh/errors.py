@@ -6,7 +6,8 @@ I/O code that catches an OS, ssl or Trio error raises one of these classes inste
 A message is for people. Code that reacts to an error uses its class, its `code`, its `position` or its `path`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
 
@@ -74,6 +75,7 @@ class CodedError(Exception):
 
     code: str = Code.OTHER
     position: Position | None = None
+    subjects: tuple[str, ...] = ()  # see `concerning`
 
     def __init__(self, *args: object, code: str = "", position: Position | None = None) -> None:
         super().__init__(*args)
@@ -81,6 +83,16 @@ class CodedError(Exception):
             self.code = code
         if position:
             self.position = position
+
+
+@contextmanager
+def concerning(*names: str) -> Iterator[None]:
+    """Add the names of the services or entries that are being validated to the `subjects` of an error."""
+    try:
+        yield
+    except CodedError as error:
+        error.subjects += names
+        raise
 
 
 class MeshError(CodedError):

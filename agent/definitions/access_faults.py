@@ -27,7 +27,7 @@ _HARMLESS = ("spec.ingress", "spec.inboundConnectionPool")  # Sidecar fields tha
 def controls_access(value: object, source: str, fault: str) -> bool:
     """Return True if a manifest error may affect access control, so that -warn-only must not skip the invalid part.
 
-    `fault` is the error message and `source` is the document's text. `value` is the parsed document, or None if it
+    `fault` is the error's key path and `source` is the document's text. `value` is the parsed document, or None if it
     could not be parsed.
     """
     if not isinstance(value, Mapping):

@@ -24,12 +24,13 @@ from agent.definitions.manifest_text import (
 )
 from agent.definitions.named_fields import keys_named
 from agent.parsing.notices import collected
-from agent.parsing.saved_text import saved_text
-from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, MalformedJson, decode, has_more_values
+from agent.parsing.saved_text import InvalidEncoding, saved_text
+from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, JsonSyntaxError, MalformedJson, decode, has_more_values
 from agent.parsing.yaml_limits import AliasBudget, MisplacedYaml, TooManyValues, item_marks
 from mesh.errors import ConfigError, InvalidRequest, MeshError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.pattern_budget import PatternBudget, charge_patterns_in, limited_patterns
+from mesh.names import fold
 from mesh.resources import consul_crds
 from mesh.resources.annotations import read_annotations
 from mesh.resources.document import MESH_CONFIG, Document, entry_of
@@ -100,6 +101,7 @@ class Accepted(msgspec.Struct, frozen=True):
     file: str = ""
     source: str = ""
     line: int = 1
+    services: tuple[str, ...] = ()  # those that a resource affects
 
     @property
     def name(self) -> str:
@@ -179,9 +181,8 @@ class _Reader:
     def read(self, file: str, data: bytes) -> None:
         try:
             text = saved_text(data)
-        except ValueError as error:
-            line = re.search(r"line (\d+)", str(error))
-            self.faults.append(Fault(file, int(line[1]) if line else 1, 1, "", str(error), controls_access=True))
+        except InvalidEncoding as error:
+            self.faults.append(Fault(file, *error.position, "", str(error), controls_access=True))
             return
         pieces = list(_pieces(file, text))
         self._add_documents(len(pieces))
@@ -226,14 +227,14 @@ class _Reader:
             text, line = _text_between(source, start, end)
             self._read_piece(_Piece(piece.file, text, piece.line + line), may_be_list=False)
 
-    def _refuse(self, piece: _Piece, line: int, column: int, subject: str, text: str) -> None:
+    def _refuse(self, piece: _Piece, line: int, column: int, subject: str, text: str, path: str = "") -> None:
         is_unread = len(piece.source) > DOCUMENT_CHARACTERS_MAX  # unparsed, so it might control access
-        is_access = is_unread or controls_access(piece.value, piece.source, text)
+        is_access = is_unread or controls_access(piece.value, piece.source, path)
         self.faults.append(Fault(piece.file, piece.line + max(line, 1), max(column, 1), subject, text, is_access))
 
     def _refuse_at(self, piece: _Piece, keys: Keys, subject: str, text: str) -> None:
         line, column = _place(piece.source, keys)
-        self._refuse(piece, line, column, subject, f"{path_of(keys)}: {text}" if keys else text)
+        self._refuse(piece, line, column, subject, f"{path_of(keys)}: {text}" if keys else text, path_of(keys))
 
     def _document(self, piece: _Piece) -> None:
         value = piece.value
@@ -282,7 +283,7 @@ class _Reader:
             entry, notes = consul_crds.applied_entry(value, self._namespace)
         except ConfigError as error:
             subject = f"{value.get('kind')} {_member(value.get('metadata'), 'name')}".strip()
-            self._refuse(piece, *_place(piece.source, _keys_in(str(error), value, ())), subject, str(error))
+            self._refuse(piece, *_place(piece.source, _keys_in(error.path, value, ())), subject, str(error))
             return
         source = with_namespace(piece.source, value, None, self._namespace) if self._namespace else ""
         self._config_entry(piece, entry, notes, source)
@@ -396,18 +397,18 @@ class _Reader:
         )
         try:
             self._added += added_destinations(document)
-            translate(document)
+            services = tuple(fold(one.name) for one in translate(document).services)
         except ConfigError as error:
-            keys = _keys_in(str(error), judged.value, at)
-            text = str(error).removeprefix(path_of(keys)).removeprefix(": ")
-            self._refuse_at(piece, keys, subject, text)
+            line, column = _place(piece.source, _keys_in(error.path, judged.value, at))
+            self._refuse(piece, line, column, subject, str(error), error.path)
             return
         require_few_added(self._added)  # raises, which aborts all documents
         if (reviewed := self._reviewed(piece, document)) is None:
             return
         document = admitted(msgspec.structs.replace(reviewed, spec=stored_spec(kind.name, reviewed.spec)))
         warnings = namespace_warnings(document) if kind.name == "AuthorizationPolicy" else ()
-        self._accept(piece, Accepted(entry_of(document), (*document.notes, *warnings), source=document.source))
+        notes = (*document.notes, *warnings)
+        self._accept(piece, Accepted(entry_of(document), notes, source=document.source, services=services))
 
     def _accept(self, piece: _Piece, accepted: Accepted) -> None:
         key = accepted.entry.kind, accepted.entry.name.lower()
@@ -440,14 +441,14 @@ def _plain(value: object) -> dict[str, object]:
     return cast(dict[str, object], msgspec.to_builtins(value))
 
 
-def _keys_in(text: str, spec: object, at: Keys) -> Keys:
-    """Return the key path that starts the error message `text`, such as `spec.http[0]`, as a tuple of keys.
+def _keys_in(path: str, spec: object, at: Keys) -> Keys:
+    """Return a key path such as `spec.http[0]` as a tuple of keys.
 
     Parts of the path that do not exist in `spec` are skipped. `at` is the path of `spec` in its document.
     """
     keys: list[str | int] = []
     value: object = {at[0]: spec} if at else spec
-    for name, number in re.findall(r"([A-Za-z0-9]+)|\[(\d+)\]", text.partition(": ")[0]):
+    for name, number in re.findall(r"([A-Za-z0-9]+)|\[(\d+)\]", path):
         if isinstance(value, dict) and name in value:
             keys.append(name)
             value = value[name]
@@ -507,8 +508,7 @@ def _value(source: str, aliases: AliasBudget) -> object:
         try:
             return decode(source.encode())
         except MalformedJson as error:
-            found = re.fullmatch(r"(.*) at line (\d+) column (\d+)", str(error), re.DOTALL)
-            fault = MisplacedYaml(found[1], int(found[2]), int(found[3])) if found else None
+            fault = MisplacedYaml(error.problem, *error.position) if isinstance(error, JsonSyntaxError) else None
     try:
         return read_yaml(source, values_max=DOCUMENT_VALUES_MAX, aliases=aliases)
     except TooManyValues:

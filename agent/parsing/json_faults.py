@@ -3,6 +3,8 @@
 import json
 import re
 
+from mesh.errors import Position
+
 _LITERALS = re.compile(r"(True|False|None|undefined|yes|no|on|off)\b")
 _NAME = re.compile(r"[A-Za-z_$][\w$-]*")
 _QUOTES = "'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
@@ -10,10 +12,14 @@ _QUOTES = "'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 
 def json_fault(error: json.JSONDecodeError) -> str:
     """Describe a JSON syntax error and its position in one line."""
-    text, position = error.doc, error.pos
-    cause, at = _cause(error.msg, text, position)
-    line = text.count("\n", 0, at) + 1
-    return f"{cause} at line {line} column {at - text.rfind(chr(10), 0, at)}"
+    return "{} at {}".format(*located_fault(error))
+
+
+def located_fault(error: json.JSONDecodeError) -> tuple[str, Position]:
+    """Return the likely mistake behind a JSON syntax error, and its position."""
+    text = error.doc
+    cause, at = _cause(error.msg, text, error.pos)
+    return cause, Position(text.count("\n", 0, at) + 1, at - text.rfind("\n", 0, at))
 
 
 def _cause(parser: str, text: str, position: int) -> tuple[str, int]:

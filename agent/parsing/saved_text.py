@@ -3,6 +3,8 @@
 import codecs
 import re
 
+from mesh.errors import CodedError, Position
+
 _MARKS = (  # UTF-32 comes first because its little-endian mark starts with UTF-16's
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -13,8 +15,14 @@ _MARKS = (  # UTF-32 comes first because its little-endian mark starts with UTF-
 _LINE_END = re.compile("\r\n?")
 
 
+class InvalidEncoding(CodedError, ValueError):
+    """A file that is not valid UTF-8, UTF-16 or UTF-32."""
+
+    position: Position
+
+
 def saved_text(data: bytes) -> str:
-    """Decode a text file and normalize its line endings to LF. Raises ValueError with the line of invalid bytes."""
+    """Decode a text file and normalize its line endings to LF. Raises InvalidEncoding."""
     mark, encoding = next((one for one in _MARKS if data.startswith(one[0])), (b"", ""))
     if not encoding:  # without a mark, detect UTF-16 by the zero byte of its first character
         encoding = {b"\0": "utf-16-be"}.get(data[:1], "utf-16-le" if data[1:2] == b"\0" else "utf-8")
@@ -23,7 +31,7 @@ def saved_text(data: bytes) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        if encoding != "utf-8":
-            raise ValueError(f"invalid {encoding[:6].upper()} at line {line}; save it as UTF-8") from None
-        raise ValueError(f"invalid UTF-8 at line {line} (byte {data[error.start]:#04x}); save it as UTF-8") from None
+        text = f"invalid {encoding[:6].upper()} at line {line}"
+        byte = f" (byte {data[error.start]:#04x})" if encoding == "utf-8" else ""
+        raise InvalidEncoding(f"{text}{byte}; save it as UTF-8", position=Position(line)) from None
     return _LINE_END.sub("\n", text) if "\r" in text else text

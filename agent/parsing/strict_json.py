@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import TypeGuard
 
-from agent.parsing.json_faults import json_fault
+from agent.parsing.json_faults import json_fault, located_fault
 from agent.parsing.notices import refuse
 from agent.parsing.saved_text import saved_text
-from mesh.errors import Code, CodedError
+from mesh.errors import Code, CodedError, Position
 from mesh.model import duration
 
 JSON_DEPTH_MAX = 64  # deeper input is an attack on the parser, not a configuration
@@ -78,6 +78,16 @@ def _object_in(value: object) -> object:
 
 class MalformedJson(CodedError, ValueError):
     """The input is not acceptable JSON or has the wrong shape. The message is suitable for an API caller."""
+
+
+class JsonSyntaxError(MalformedJson):
+    """A mistake in the JSON text. `problem` is the message without the position."""
+
+    position: Position
+
+    def __init__(self, error: json.JSONDecodeError) -> None:
+        super().__init__(json_fault(error))
+        self.problem, self.position = located_fault(error)
 
 
 class UnknownField(MalformedJson):
@@ -177,7 +187,7 @@ def decode(data: bytes, *, values_max: int | None = None) -> object:
             raise MalformedJson(f"more than {values_max} values, the limit of one document")
         value = _DECODER.decode(text)
     except json.JSONDecodeError as error:
-        raise MalformedJson(json_fault(error)) from None
+        raise JsonSyntaxError(error) from None
     except MalformedJson:
         raise
     except ValueError as error:

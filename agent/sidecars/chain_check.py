@@ -17,7 +17,7 @@ from mesh.authz import rule_problems, source_rules
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig, changes, require_permissive_allowed
 from mesh.effective.conflicts import conflicts, scope_notes
-from mesh.errors import ConfigError, MeshError, Refused
+from mesh.errors import ConfigError, MeshError, Refused, concerning
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
@@ -209,30 +209,36 @@ async def check_apply(
         notes = {name: (*conflicts(one, after), *scope_notes(one, after)) for name, one in applied.items()}
         http_rules = _needing_http(rules, after)
         for key in entries:
-            check_change(key, before, after, http_rules=http_rules, datacenter=datacenter)
-        for of_service in written_rules:
-            for service in _needing_http(of_service, after):
-                key = SERVICE_INTENTIONS, fold(service)
-                check_change(key, before, after, http_rules=(service,), datacenter=datacenter)
-            _check_descriptions(of_service)
-            _check_permissions(of_service, wanted)
+            with concerning(key[1]):
+                check_change(key, before, after, http_rules=http_rules, datacenter=datacenter)
+        for of_service in filter(None, written_rules):
+            with concerning(fold(of_service[0].destination)):
+                for service in _needing_http(of_service, after):
+                    key = SERVICE_INTENTIONS, fold(service)
+                    check_change(key, before, after, http_rules=(service,), datacenter=datacenter)
+                _check_descriptions(of_service)
+                _check_permissions(of_service, wanted)
         for kind, name in gone:
             if kind == JWT_PROVIDER:
                 _check_unused(rules, name)
         check_effects(before, after, http_rules=http_rules, datacenter=datacenter)
         for key in entries:
             if key[0] in _SERVED and key in after.entries:
-                _check_entry_served(key, after, datacenter)
-        for one in applied.values():
-            _check_policies_served(one, datacenter)
+                with concerning(key[1]):
+                    _check_entry_served(key, after, datacenter)
+        for name, one in applied.items():
+            with concerning(fold(name)):
+                _check_policies_served(one, datacenter)
         for name in sorted(changes(before, after).services):
-            _check_resources_served(name, after, datacenter)
+            with concerning(name):
+                _check_resources_served(name, after, datacenter)
         return notes
 
     try:
         return await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
     except ConfigError as error:
-        raise Refused(str(error)) from error
+        with concerning(*error.subjects):
+            raise Refused(str(error)) from error
 
 
 async def check_rules(backend: Backend, rules: Iterable[Intention], *, datacenter: str) -> None:

@@ -6,7 +6,7 @@ refer to that service, and the services with L7 intentions.
 
 from collections.abc import Iterable, Set
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, concerning
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.names import fold, qualified_name, split_qualified_name
@@ -56,13 +56,13 @@ def check_effects(
     for service, names in sorted(_routed(after, (*_BRANCHING, SERVICE_TRAFFIC)).items()):
         if is_general or not changed.isdisjoint(names):
             is_changed = fold(parse_service(service).name) in changed
-            _check_chains(service, names, before, after, datacenter, is_changed=is_changed)
+            with concerning(fold(parse_service(service).name), *sorted(names)):
+                _check_chains(service, names, before, after, datacenter, is_changed=is_changed)
     for service in sorted(changed.intersection(map(fold, http_rules))):
         protocol = protocol_of(service, after)
-        refuse_if(
-            not is_http_like(protocol),
-            f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions',
-        )
+        problem = f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
+        with concerning(service):
+            refuse_if(not is_http_like(protocol), problem)
 
 
 def _routed(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, frozenset[str]]:
