@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from agent.kubernetes.failures import failure_reason
+from agent.parsing.error_texts import code_of_response, code_of_text
 from mesh.errors import MeshError, Unreachable
 
 T = TypeVar("T")
@@ -21,8 +22,8 @@ BLOCKING_WAIT_S: Final = 60
 class AgentError(MeshError):
     """An error response of the agent. `body` is its text."""
 
-    def __init__(self, request: str, status: int, body: str) -> None:
-        super().__init__(f"{request}: {status} {body[:1000]}")
+    def __init__(self, request: str, status: int, body: str, code: str = "") -> None:
+        super().__init__(f"{request}: {status} {body[:1000]}", code=code or code_of_text(body))
         self.status = status
         self.body = body
 
@@ -65,7 +66,9 @@ class AgentClient:
             reason = failure_reason(error)
             raise Unreachable(f"{method} {path}: cannot reach the agent at {self._http.base_url}: {reason}") from error
         if not response.is_success:
-            raise AgentError(f"{method} {path}", response.status_code, response.text.strip())
+            raise AgentError(
+                f"{method} {path}", response.status_code, response.text.strip(), code_of_response(response)
+            )
         return response
 
 

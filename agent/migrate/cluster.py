@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 import httpx
 import msgspec
 
+from agent.parsing.error_texts import code_of_response, code_of_text
 from mesh.errors import MeshError, PermissionDenied, ProtocolError, Unreachable
 
 T = TypeVar("T")
@@ -25,8 +26,8 @@ _QUERY_ID: Final = re.compile(r"^(/v1/query/.{8}).+")  # a credential, so messag
 class ApiError(MeshError):
     """An error response. `body` is its text."""
 
-    def __init__(self, message: str, status: int, body: str) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, status: int, body: str, code: str = "") -> None:
+        super().__init__(message, code=code or code_of_text(body))
         self.status = status
         self.body = body
 
@@ -93,7 +94,7 @@ class Cluster:
                     reply.read()
                     text = reply.text.strip()[:_ERROR_CHARS_MAX]
                     message = f"{self} responded to {method} {shown} with {reply.status_code}: {text}"
-                    raise ApiError(message, reply.status_code, text)
+                    raise ApiError(message, reply.status_code, text, code_of_response(reply))
                 if reply.headers.get("X-Consul-Results-Filtered-By-ACLs") == "true":
                     raise PermissionDenied(f"the ACL token for {self} may read only a part of {shown}")
                 yield reply

@@ -2,14 +2,21 @@
 
 Consul and agents before 0.4.0 send no codes. Neither do memberlist's protocol and the results of the Raft log, whose
 formats are fixed. The patterns match those texts, so they must not follow a later rewording.
+
+`Cause` does the same for the problems that an agent reports in a successful response, whose schema has no code.
 """
 
 import re
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Iterable
+from enum import Enum
+from typing import TYPE_CHECKING, Final
 
 from mesh.errors import CODE_HEADER, POSITION_HEADER, Code, Position
 
+if TYPE_CHECKING:
+    import httpx
+
+CONNECT_DISABLED: Final = "Connect must be enabled"
 # The first match wins. The patterns are compiled on first use, since most commands see no error.
 _PATTERNS: Final = {
     Code.SERVER_TOO_OLD: "runs an older version of mesh, which does not know this",
@@ -23,7 +30,7 @@ _PATTERNS: Final = {
     Code.AUTH_METHOD_NOT_FOUND: 'auth method ("|with name)',
     Code.UNKNOWN_TOKEN: "ACL not found",
     Code.ACL_DISABLED: "ACL support disabled",
-    Code.CONNECT_DISABLED: "Connect must be enabled",
+    Code.CONNECT_DISABLED: CONNECT_DISABLED,
     Code.GOSSIP_NOT_ENCRYPTED: "encryption not enabled",
     Code.JOIN_REJECTED: "the peer refused",
     Code.JOIN_FAILED: "could be joined",
@@ -53,23 +60,24 @@ def code_of_text(text: str) -> Code:
     return next((code for code, pattern in _PATTERNS.items() if re.search(pattern, text)), Code.OTHER)
 
 
-def code_of_response(headers: Mapping[str, str], text: str) -> str:
+def code_of_response(response: "httpx.Response") -> str:
     """Return the code of an HTTP error response. A later release may send a code that `Code` lacks."""
-    return headers.get(CODE_HEADER) or code_of_text(text)
+    if CODE_HEADER in response.headers:
+        return response.headers[CODE_HEADER]
+    # This endpoint calls the servers only to resolve the token. JSON or HTML comes from another program.
+    is_own = response.is_server_error and response.url.path == "/v1/agent/self"
+    is_outage = is_own and re.match(r"(?is)(?![{\[<]).*(server|leader|rpc)", response.text)
+    code = code_of_text(response.text)
+    return Code.UNREACHABLE if is_outage and code == Code.OTHER else code
 
 
-def position_of_response(headers: Mapping[str, str], text: str) -> Position | None:
+def position_of_response(response: "httpx.Response") -> Position | None:
     """Return the position in the request body that an HTTP error response is about, if it has one."""
-    if CODE_HEADER in headers:
-        found = re.fullmatch("([0-9]{1,9}):([0-9]{1,9})", headers.get(POSITION_HEADER, ""))
+    if CODE_HEADER in response.headers:
+        found = re.fullmatch("([0-9]{1,9}):([0-9]{1,9})", response.headers.get(POSITION_HEADER, ""))
     else:
-        found = re.fullmatch("line ([0-9]{1,9}) column (1): .*", text)
+        found = re.fullmatch("line ([0-9]{1,9}) column (1): .*", response.text.strip())
     return Position(int(found[1]), int(found[2])) if found else None
-
-
-def is_about_servers(text: str) -> bool:
-    """Return whether a message without a code is an agent's report of a failed call to its servers."""
-    return re.match(r"(?is)(?![{\[<]).*(server|leader|rpc)", text) is not None
 
 
 def missing_permission(text: str) -> str:
@@ -82,3 +90,41 @@ def retry_after_s(text: str) -> int | None:
     """Return the delay in the message of an OverBudget error, or None for any other message."""
     found = re.fullmatch("the agent is overloaded and .*; retry in ([0-9]{1,4}) s", text)
     return int(found[1]) if found else None
+
+
+class Cause(Enum):
+    """The cause of a reported problem, with the pattern that its text has in every release."""
+
+    # Of a proxy, or of a service's failing check
+    PORT_IN_USE = "in use"
+    ENVOY_REJECTED = "^Envoy rejected|is not sent to Envoy"
+    ENVOY_DENIED = "its ACL token is denied"
+    NO_ENVOY = "no Envoy is connected"
+    SEVERAL_ENVOYS = "Envoys are connected"
+    CERTIFICATE_DENIED = "the CA does not issue"
+    REMOTE_UPSTREAM = r"^upstream (\S+): \S+ in \S+ (?:is unreachable|uses its last known|has no known)"
+    NO_VIRTUAL_IP = "get a virtual IP on this host"
+    STARTING = "not running yet"
+    NODE_MAINTENANCE = "'Node Maintenance Mode'"
+    MAINTENANCE = "Maintenance Mode'"
+    SIDECAR_CLOSED = "'Connect Sidecar Listening'"
+    NODE_DOWN = r"^(?:[^']*: )?check 'Serf Health Status' on ([^\s:]+)"
+    TCP_CHECK = r" on (\S+): TCP connect"
+    # Of a join
+    GOSSIP_KEY = "decrypt|encrypt"
+    WRONG_DATACENTER = "wrong datacenter"
+    WAN_PORT = "WAN pool"
+    # Of another datacenter
+    EARLIER_RELEASE = "earlier release"
+    SPLIT_DATACENTER = "different clusters"
+
+
+def cause_of(text: str, candidates: Iterable[Cause]) -> Cause | None:
+    """Return the first of the candidates that a reported problem has."""
+    return next((one for one in candidates if re.search(one.value, text)), None)
+
+
+def name_in(text: str, cause: Cause) -> str:
+    """Return the node or upstream that a problem with this cause is about, or "" if it has another cause."""
+    found = re.search(cause.value, text)
+    return found[1] if found else ""

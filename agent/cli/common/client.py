@@ -16,8 +16,10 @@ import httpx
 
 from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.signals import ended_by_reader
+from agent.parsing.error_texts import code_of_response, code_of_text, position_of_response
 from agent.parsing.saved_text import saved_text
 from agent.system.imports import hidden_modules
+from mesh.errors import Code, CodedError, Position
 
 _CONNECT_TIMEOUT_S = 5.0
 # A write may wait for an election (7 s at the server) and `join` for several unreachable addresses.
@@ -27,48 +29,46 @@ _TOKEN_HINT = ".\nPass an ACL token with the required permissions in -token, -to
 _LOGIN_HINT = (
     ".\nCheck the bearer token against `mesh acl auth-method read -name=NAME` and `mesh acl binding-rule list`."
 )
-_LIST_HINT = ".\nRun the `list` subcommand to see the existing ones."
 # With ACLs on, `mesh join` and `mesh members` need a server themselves, to resolve the caller's token.
-_NO_SERVER = ("No known Consul servers", "no server has said yet")
 _NO_SERVER_HINT = (
     ".\nThis client agent has found no server, and needs one to check your ACL token. Restart the agent with "
     "-retry-join=ADDRESS, or use its recovery token (acl.tokens.agent_recovery), which works without servers."
 )
-# Hints to append to API errors, by a fragment of the error. Many errors must keep Consul's exact text.
-_HINTS = {
-    "No known Consul servers": (
+# Hints to append to API errors, by their code. Many errors must keep Consul's exact text.
+_HINTS: Mapping[str, str] = {
+    Code.NO_SERVERS: (
         ".\nThis client agent has found no server. Check `mesh members`, then run `mesh join ADDRESS` or set "
         "-retry-join."
     ),
-    "ACL bootstrap no longer allowed": ".",  # the error includes its own advice
-    "must be bootstrapped": ".\nRun `mesh acl bootstrap` to create the first token.",
-    "Permission denied": _TOKEN_HINT,
-    **dict.fromkeys(("does not exist: ACL not found", "to delete: ACL not found"), _LIST_HINT),
-    "No such ACL": ".\nSee `mesh acl policy list` and `mesh acl role list`.",
-    **dict.fromkeys(('auth method "', "auth method with name"), ".\nSee `mesh acl auth-method list`."),
-    "ACL not found": ".\nThe ACL token is unknown: it is mistyped, has expired or was deleted.",
-    "ACL support disabled": ".\nACLs are off in this cluster. Turn them on with `mesh acl mode warn`.",
-    "encryption not enabled": ".\nGossip is not encrypted. Start agents with -encrypt and a key from `mesh keygen`.",
-    "the peer refused": ".",  # the error includes its own advice
-    "could be joined": ".\nCheck that an agent is running there, and use its gossip port (default 8301).",
-    "Config entry not found": ".\nSee `mesh config list -kind=KIND`.",
-    "invalid session": ".\nThe session may have expired. Create a new one with PUT /v1/session/create.",
-    "not a recognized HTTP API endpoint": (
+    Code.ACL_BOOTSTRAPPED: ".",  # the error includes its own advice
+    Code.ACL_NOT_BOOTSTRAPPED: ".\nRun `mesh acl bootstrap` to create the first token.",
+    Code.PERMISSION_DENIED: _TOKEN_HINT,
+    Code.ACL_OBJECT_NOT_FOUND: ".\nRun the `list` subcommand to see the existing ones.",
+    Code.ACL_LINK_NOT_FOUND: ".\nSee `mesh acl policy list` and `mesh acl role list`.",
+    Code.AUTH_METHOD_NOT_FOUND: ".\nSee `mesh acl auth-method list`.",
+    Code.UNKNOWN_TOKEN: ".\nThe ACL token is unknown: it is mistyped, has expired or was deleted.",
+    Code.ACL_DISABLED: ".\nACLs are off in this cluster. Turn them on with `mesh acl mode warn`.",
+    Code.GOSSIP_NOT_ENCRYPTED: ".\nGossip is not encrypted. Start agents with -encrypt and a key from `mesh keygen`.",
+    Code.JOIN_REJECTED: ".",  # the error includes its own advice
+    Code.JOIN_FAILED: ".\nCheck that an agent is running there, and use its gossip port (default 8301).",
+    Code.ENTRY_NOT_FOUND: ".\nSee `mesh config list -kind=KIND`.",
+    Code.INVALID_SESSION: ".\nThe session may have expired. Create a new one with PUT /v1/session/create.",
+    Code.UNKNOWN_ENDPOINT: (
         ".\nThis agent runs Consul or an older version of Mesh, which lacks this endpoint: upgrade it. `mesh "
         "members` shows each agent's version."
     ),
-    "Unknown service ID": "\nServices are registered per agent; /v1/agent/services lists this agent's services.",
-    "invalid config entry kind": (
+    Code.SERVICE_NOT_FOUND: "\nServices are registered per agent; /v1/agent/services lists this agent's services.",
+    Code.UNKNOWN_KIND: (
         ".\nCommon kinds are service-defaults, proxy-defaults, service-intentions, service-router, "
         "service-splitter and service-resolver."
     ),
-    "there is no resource": ".\n`mesh get` lists all resources.",
-    "non-existent intention": ".\n`mesh intention list` shows all intentions.",
-    "No node found with name": ".\n`mesh members` lists all nodes.",
-    "in the Raft configuration": ".\n`mesh operator raft list-peers` lists the Raft peers.",
-    "no other voter": ".\n`mesh operator raft list-peers` shows the voters.",
-    "json: unknown field": ".\nCheck the spelling; /v1/openapi.json lists the fields of every request.",
-    "No cluster leader": (
+    Code.RESOURCE_NOT_FOUND: ".\n`mesh get` lists all resources.",
+    Code.INTENTION_NOT_FOUND: ".\n`mesh intention list` shows all intentions.",
+    Code.NODE_NOT_FOUND: ".\n`mesh members` lists all nodes.",
+    Code.RAFT_PEER_NOT_FOUND: ".\n`mesh operator raft list-peers` lists the Raft peers.",
+    Code.NO_OTHER_VOTER: ".\n`mesh operator raft list-peers` shows the voters.",
+    Code.UNKNOWN_FIELD: ".\nCheck the spelling; /v1/openapi.json lists the fields of every request.",
+    Code.NO_LEADER: (
         ".\nAn election is in progress, a majority of the servers is not running, or a new cluster is waiting "
         "for more servers (-bootstrap-expect). Check `mesh members`."
     ),
@@ -83,15 +83,17 @@ def segment(text: str) -> str:
     return quote(text, safe="")
 
 
-class CallFailed(Exception):
+class CallFailed(CodedError):
     """A failed API request. The message gives the cause and the next step."""
 
 
 class ErrorResponse(CallFailed):
     """An API request that got an error status. `body` is the response's text."""
 
-    def __init__(self, message: str, status: int, body: str) -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, status: int, body: str, *, code: str = "", position: Position | None = None
+    ) -> None:
+        super().__init__(message, code=code or code_of_text(body), position=position)
         self.status = status
         self.body = body
 
@@ -223,18 +225,22 @@ class Api:
         )
 
     def _refused(self, response: httpx.Response, path: str) -> CallFailed:
-        answer = response.text.strip() or path
-        hint = next((hint for words, hint in _HINTS.items() if words in answer), "")
-        if path.startswith("/v1/agent/") and any(words in answer for words in _NO_SERVER):
+        body = response.text.strip()
+        answer, code = body or path, code_of_response(response)
+        hint = _HINTS.get(code, "")
+        if path.startswith("/v1/agent/") and code in (Code.NO_SERVERS, Code.ACL_MODE_UNKNOWN):
             hint = _NO_SERVER_HINT
-        elif hint == _TOKEN_HINT and path in ("/v1/acl/login", "/v1/acl/logout"):  # neither takes a permission
+        elif code == Code.PERMISSION_DENIED and path in (
+            "/v1/acl/login",
+            "/v1/acl/logout",
+        ):  # neither takes a permission
             hint = _LOGIN_HINT if path == "/v1/acl/login" else ".\nDelete other tokens with `mesh acl token delete`."
         if answer.endswith("?"):
             hint = hint.removeprefix(".")
         elif hint:
             answer = answer.removesuffix(".")
         text = f"the agent at {self._shown} answered {response.status_code}: {answer}{hint}"
-        return ErrorResponse(text, response.status_code, response.text.strip())
+        return ErrorResponse(text, response.status_code, body, code=code, position=position_of_response(response))
 
     def lines(self, path: str, params: Params | None = None, *, endless: bool = False) -> Iterator[str]:
         """Send a GET request and yield the non-empty lines of the response as they arrive.

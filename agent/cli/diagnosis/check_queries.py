@@ -1,6 +1,5 @@
 """The API queries of `mesh check`, and the findings about queries that fail."""
 
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -13,6 +12,8 @@ from agent.cli.common.client import Api, CallFailed, ErrorResponse, is_filtered,
 from agent.cli.common.failing_hops import FailingHop, ask_failing_hop
 from agent.cli.diagnosis.findings import Finding
 from agent.cli.diagnosis.traffic_findings import Call
+from agent.parsing.error_texts import missing_permission
+from mesh.errors import OUTAGES, Code
 from mesh.names import fold
 
 T = TypeVar("T")
@@ -27,8 +28,7 @@ _ESSENTIAL: Final = {_SELF: "the agent", _MEMBERS: "members", _HEALTH: "servers"
 _TOKEN_FIX: Final = (
     "pass a token with agent:read, node:read, operator:read and service:read in -token or CONSUL_HTTP_TOKEN"
 )
-_UNKNOWN_TOKEN: Final = "ACL not found"
-_PERMISSION: Final = re.compile(r"lacks permission '([\w:-]+)'")
+_UNKNOWN_TOKEN: Final = (Code.UNKNOWN_TOKEN, Code.ACL_NOT_BOOTSTRAPPED)
 
 
 class _Named(msgspec.Struct, rename="pascal", frozen=True):
@@ -59,7 +59,7 @@ class Queries:
         try:
             self._api.attempt("GET", _SELF).json()["DebugConfig"]
         except ErrorResponse as error:
-            if (found := of_rejection(error)) or "Permission denied" in error.body:
+            if (found := of_rejection(error)) or error.code == Code.PERMISSION_DENIED:
                 return found
             problem = f"status {error.status}"
         except (ValueError, LookupError, TypeError):
@@ -121,7 +121,7 @@ class Queries:
             response = self._api.attempt(method, path, params, accept=(429,) if path == _HEALTH else ())
             result = self._results[path] = msgspec.convert(response.json(), shape)
         except ErrorResponse as error:
-            if _UNKNOWN_TOKEN in error.body and _SELF in self._results:
+            if error.code in _UNKNOWN_TOKEN and _SELF in self._results:
                 self._is_token_local = True  # `coverage` reports all such queries together
                 return
             yield self._not_checked(group, path, reason_of(error), is_denied=error.status == httpx.codes.FORBIDDEN)
@@ -178,17 +178,17 @@ class Queries:
 
 def of_rejection(error: ErrorResponse) -> Finding | None:
     """Explain an error response of /v1/agent/self that every other query would get too. Return None for any other."""
-    if _UNKNOWN_TOKEN in error.body:
+    if error.code in _UNKNOWN_TOKEN:
         text = "the ACL token is unknown: it is mistyped, has expired or was deleted, so nothing could be checked"
         return Finding("access", "token", "failure", text, _TOKEN_FIX)
-    if "too many concurrent connections" in error.body:
+    if error.code == Code.TOO_MANY_CONNECTIONS:
         text = "the agent rejects connections from this address, which has reached limits.http_max_conns_per_client"
         fix = "close that client's idle connections, or raise the limit (-1 is unlimited) and send the agent SIGHUP"
         return Finding("agent", "api", "failure", text, fix)
     if error.status == httpx.codes.TOO_MANY_REQUESTS:
         fix = "wait and try again, or raise the limit in the agent's configuration"
         return Finding("agent", "api", "failure", f"the agent limits requests: {reason_of(error)}", fix)
-    if error.status >= 500 and re.search("server|leader|rpc", error.body, re.IGNORECASE) and error.body[0] not in "{[<":
+    if error.code in (*OUTAGES, Code.SERVER_TOO_OLD):
         text = f"no server could verify the ACL token, so nothing could be checked: {reason_of(error)}"
         fix = (
             "check that the servers run and that retry_join lists them; for details, run `mesh check` with the "
@@ -200,8 +200,8 @@ def of_rejection(error: ErrorResponse) -> Finding | None:
 
 def reason_of(error: ErrorResponse) -> str:
     """Describe an error response in one short line. A body that is not an error message is never included."""
-    if permission := _PERMISSION.search(error.body):
-        return f"the ACL token lacks {permission[1]}"
+    if permission := missing_permission(error.body):
+        return f"the ACL token lacks {permission}"
     if error.status == httpx.codes.NOT_FOUND:
         return "the agent does not support this check; upgrade it"
     return error.body if _is_message(error.body) else f"the agent returned status {error.status}"

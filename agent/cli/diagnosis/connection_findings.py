@@ -7,29 +7,30 @@ import msgspec
 
 from agent.cli.diagnosis.findings import Finding, Member, Own, of_leader, some_names
 from agent.gossip.servers import CLUSTER_TAG, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
+from agent.parsing.error_texts import Cause, cause_of
 
 _ALIVE, _FAILED = 1, 4
 _REASONS_MAX: Final = 3  # of a join, which has one for each address
-# The cause of a failed join and its fix, by fragments of the error.
-_JOIN_CAUSES: Final = (
-    (
-        ("decrypt", "encrypt"),
+# The description of a failed join and its fix, by its cause.
+_JOIN_CAUSES: Final = {
+    Cause.GOSSIP_KEY: (
         "its gossip key differs from the cluster's",
         "set `encrypt` to the key that `mesh keyring -list` shows on a member, delete serf/*.keyring in this agent's "
         "data directory, and restart it",
     ),
-    (
-        ("wrong datacenter",),
+    Cause.WRONG_DATACENTER: (
         "it is configured for another datacenter",
         "set `datacenter` to that of the cluster and restart the agent; servers of two datacenters use retry_join_wan",
     ),
-    (("WAN pool",), "retry_join has a WAN port", "use the LAN gossip port (8301) in retry_join, and restart the agent"),
-    (
-        ("",),
+    Cause.WAN_PORT: (
+        "retry_join has a WAN port",
+        "use the LAN gossip port (8301) in retry_join, and restart the agent",
+    ),
+    None: (
         "no agent responds at its join addresses",
         "start the agents there and open their gossip port (8301, TCP and UDP), or correct retry_join and restart",
     ),
-)
+}
 
 
 class Gauge(msgspec.Struct, rename="pascal", frozen=True):
@@ -97,7 +98,7 @@ def _of_identities(own: Own | None, members: Sequence[Member]) -> Iterator[Findi
 
 
 def _of_join(error: str, *, has_leader: bool) -> Finding:
-    cause, fix = next((cause, fix) for words, cause, fix in _JOIN_CAUSES if any(word in error for word in words))
+    cause, fix = _JOIN_CAUSES[cause_of(error, filter(None, _JOIN_CAUSES))]
     text = f"this agent cannot join, because {cause} ({'; '.join(error.split('; ')[:_REASONS_MAX])})"
     if has_leader:
         text += "; it leads a cluster of its own"

@@ -1,6 +1,5 @@
 """The checks of `mesh check` that evaluate an agent's API responses."""
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
@@ -9,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from agent.cli.observability.signals_view import Traffic
-from mesh.model.check import SERF_HEALTH_NAME
+from agent.parsing.error_texts import Cause, cause_of, name_in
 from mesh.names import fold
 
 Level = Literal["well", "warning", "failure", "unknown"]
@@ -23,11 +22,29 @@ GIVEN_DAYS_LOW: Final = 30  # for certificate files that an operator replaces ma
 RENEWED_DAYS_LOW: Final = 10  # an agent renews its certificate 12 days before it expires
 NAMES_MAX: Final = 10
 _ALIVE, _FAILED = 1, 4
-_REMOTE_UPSTREAM = re.compile(r"upstream (\S+): \S+ in \S+ (is unreachable|uses its last known|has no known)")
-_NO_ENVOY: Final = "no Envoy is connected"
-_ENVOY_DENIED: Final = "its ACL token is denied"
 _ENVOY_TOKEN_FIX: Final = "restart Envoy with a token that has service:write on its service; in Nomad, restart the job"
-_NODE_DOWN: Final = re.compile(rf"(?:[^']*: )?check '{SERF_HEALTH_NAME}' on ([^\s:]+)")  # a service's `why`
+_REGISTRATION_FIX: Final = "correct the registration; `mesh proxy-config listeners` shows the active listeners"
+_PROXY_FIXES: Final = {
+    Cause.PORT_IN_USE: (
+        "stop the program that uses the port (see `ss -ltnp`), or register the service with another port"
+    ),
+    Cause.ENVOY_REJECTED: "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy",
+    Cause.ENVOY_DENIED: _ENVOY_TOKEN_FIX,
+    Cause.NO_ENVOY: "",  # see `_envoy_fix`
+    Cause.SEVERAL_ENVOYS: (
+        "give each Envoy a registration of its own; `mesh proxy-config envoy` lists the connected ones"
+    ),
+    Cause.CERTIFICATE_DENIED: (
+        "grant the permission to the service's token, correct its metadata, or finish upgrading the servers"
+    ),
+    Cause.REMOTE_UPSTREAM: "see the hop that fails: mesh explain -from SERVICE -to ",
+    Cause.NO_VIRTUAL_IP: (
+        "call the others through upstreams with a local_bind_port, or have peers export fewer services"
+    ),
+    Cause.STARTING: (
+        "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
+    ),
+}
 
 
 class Finding(NamedTuple):
@@ -434,13 +451,13 @@ def of_services(overview: Overview, local: Sequence[Problem] = (), node: str = "
 
     `local` has the problems of the proxies on this `node`, which may be the cause.
     """
-    stopped = {fold(one.service): one for one in local if _NO_ENVOY in one.reason}
+    stopped = {fold(one.service): one for one in local if cause_of(one.reason, (Cause.NO_ENVOY,))}
     for service in overview.services:
         if service.critical:
             level: Level = "failure" if service.critical >= service.instances else "warning"
             fix = _health_fix(service)
-            if (problem := stopped.get(fold(service.name))) and f" on {node}: TCP connect" in service.why:
-                fix = f"{_NO_ENVOY} for the external proxy {problem.proxy_id}: {_envoy_fix(problem)}"
+            if (problem := stopped.get(fold(service.name))) and node and name_in(service.why, Cause.TCP_CHECK) == node:
+                fix = f"no Envoy is connected for the external proxy {problem.proxy_id}: {_envoy_fix(problem)}"
             yield Finding("services", service.name, level, service.why or f"{service.critical} critical", fix)
     if not any(service.critical for service in overview.services):
         yield Finding("services", "health", "well", f"{len(overview.services)} services, no instance is critical")
@@ -454,19 +471,20 @@ def _envoy_fix(problem: Problem) -> str:
 
 
 def _health_fix(service: Service) -> str:
-    if _ENVOY_DENIED in service.why:
+    cause = cause_of(service.why, (Cause.ENVOY_DENIED, Cause.NODE_MAINTENANCE, Cause.MAINTENANCE, Cause.SIDECAR_CLOSED))
+    if cause is Cause.ENVOY_DENIED:
         return _ENVOY_TOKEN_FIX
-    if "Maintenance Mode'" in service.why:
-        flag = "" if "'Node Maintenance" in service.why else " -service=ID"
+    if cause in (Cause.NODE_MAINTENANCE, Cause.MAINTENANCE):
+        flag = "" if cause is Cause.NODE_MAINTENANCE else " -service=ID"
         return f"when the work is done, run on that node: mesh maint -disable{flag}"
-    if "'Connect Sidecar Listening'" in service.why:
+    if cause is Cause.SIDECAR_CLOSED:
         return (
             "run `mesh check` on that node; an external sidecar needs a running Envoy, and any sidecar listens only if "
             "its service has a port, so deregister a client-only service and register it with the sidecar check "
             f'`alias_service = "{service.name}"`'
         )
-    if down := _NODE_DOWN.match(service.why):
-        return f"start the agent on {down[1]}, or remove the node: mesh force-leave {down[1]}"
+    if down := name_in(service.why, Cause.NODE_DOWN):
+        return f"start the agent on {down}, or remove the node: mesh force-leave {down}"
     return f"fix the cause of the failing check; see all checks: mesh watch -type=checks -service={service.name}"
 
 
@@ -475,7 +493,8 @@ def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
 
     The cause is then ranked before its effects.
     """
-    lost = [(one.name, down[1]) for one in found if one.level == "failure" and (down := _NODE_DOWN.match(one.text))]
+    failures = (one for one in found if one.level == "failure")
+    lost = [(one.name, down) for one in failures if (down := name_in(one.text, Cause.NODE_DOWN))]
     if not lost:
         return list(found)
     node = Counter(node for _, node in lost).most_common(1)[0][0]
@@ -506,27 +525,14 @@ def of_catalog(node: CatalogNode | None, local: Iterable[str]) -> Iterator[Findi
 def of_proxies(proxies: Proxies) -> Iterator[Finding]:
     """Report the agent's sidecars and gateways that do not run as they were registered."""
     for problem in proxies.problems:
-        fix = "correct the registration; `mesh proxy-config listeners` shows the active listeners"
-        is_down = "in use" in problem.reason  # every call through that listener fails
-        if is_down:
-            fix = "stop the program that uses the port (see `ss -ltnp`), or register the service with another port"
-        elif problem.reason.startswith("Envoy rejected") or "is not sent to Envoy" in problem.reason:
-            is_down = True  # Envoy keeps the previous version, which may have outdated rules
-            fix = "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy"
-        elif _ENVOY_DENIED in problem.reason:
-            is_down, fix = True, _ENVOY_TOKEN_FIX
-        elif _NO_ENVOY in problem.reason:
+        cause = cause_of(problem.reason, _PROXY_FIXES)
+        fix = _PROXY_FIXES[cause] if cause else _REGISTRATION_FIX
+        if cause is Cause.NO_ENVOY:
             fix = _envoy_fix(problem)
-        elif "Envoys are connected" in problem.reason:
-            fix = "give each Envoy a registration of its own; `mesh proxy-config envoy` lists the connected ones"
-        elif "the CA does not issue" in problem.reason:
-            fix = "grant the permission to the service's token, correct its metadata, or finish upgrading the servers"
-        elif remote := _REMOTE_UPSTREAM.match(problem.reason):
-            fix = f"see the hop that fails: mesh explain -from SERVICE -to {remote[1]}"
-        elif "get a virtual IP on this host" in problem.reason:
-            fix = "call the others through upstreams with a local_bind_port, or have peers export fewer services"
-        elif "not running yet" in problem.reason:
-            fix = "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
+        elif cause is Cause.REMOTE_UPSTREAM:
+            fix += name_in(problem.reason, cause)
+        # Every call through a listener without its port fails. Envoy keeps a previous version with outdated rules.
+        is_down = cause in (Cause.PORT_IN_USE, Cause.ENVOY_REJECTED, Cause.ENVOY_DENIED)
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
     for envoy in proxies.envoys:
         for text in envoy.approximations:

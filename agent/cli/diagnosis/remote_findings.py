@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from agent.cli.diagnosis.findings import Finding
+from agent.parsing.error_texts import Cause, cause_of
 
 
 class RemoteCluster(msgspec.Struct, rename="pascal", frozen=True):
@@ -44,9 +45,10 @@ def of_remote_clusters(clusters: Sequence[RemoteCluster], peerings: Sequence[Pee
 def _of_datacenter(name: str, cluster: RemoteCluster) -> Finding:
     effect = "its last known instances stay in use" if cluster.is_trusted else "no call to or from it succeeds"
     text = f"{cluster.problem}; {effect}"
-    if "earlier release" in cluster.problem:
+    cause = cause_of(cluster.problem, (Cause.EARLIER_RELEASE, Cause.SPLIT_DATACENTER))
+    if cause is Cause.EARLIER_RELEASE:
         return Finding("cluster", name, "warning", text, f"upgrade the servers of {cluster.name}")
-    if "different clusters" in cluster.problem:
+    if cause is Cause.SPLIT_DATACENTER:
         return Finding(
             "cluster", name, "failure", text, "find the servers with `mesh members -wan`, and stop one cluster"
         )

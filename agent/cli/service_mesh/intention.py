@@ -12,6 +12,7 @@ from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import counted, print_columns, print_json, print_table
 from agent.cli.common.value_file import read_document, read_value
+from mesh.errors import Code
 from mesh.model.intention import peer_source
 
 _CHECK_FAILED_STATUS = 2  # 1 means denied
@@ -112,7 +113,7 @@ def _create(api: Api, rule: dict[str, Json], *, replace: bool) -> None:
             response = api.attempt("POST", _PATH, body=rule)  # succeeds if the existing one is replicated
         except CallFailed as error:
             exists = f"an intention for {source} => {destination} already exists; use -replace to overwrite it"
-            api.fail(exists if "duplicate intention" in str(error) else str(error))
+            api.fail(exists if error.code == Code.ALREADY_EXISTS else str(error))
     elif existing.get("ID"):
         response = api.call("PUT", f"{_PATH}/{existing['ID']}", body=rule)
     else:

@@ -20,7 +20,7 @@ from agent.kubernetes.context import Context
 from agent.kubernetes.enrollment.workloads import Workloads, pod_id
 from agent.logs.repeats import RepeatedLog
 from agent.system.turn import Turn
-from mesh.errors import MeshError, Unreachable
+from mesh.errors import Code, MeshError, Unreachable
 from mesh.kubernetes.enrollment import grants
 from mesh.kubernetes.enrollment.grants import Grant, PodId
 from mesh.kubernetes.kinds import Key
@@ -192,7 +192,7 @@ class Tokens:
         try:
             return _issued(await self._agent.get(f"/v1/acl/token/{grants.accessor_id(pod, self._config)}", _Token))
         except AgentError as error:
-            if "does not exist" not in error.body:
+            if error.code != Code.ACL_OBJECT_NOT_FOUND:
                 raise
             return None
 
@@ -229,7 +229,7 @@ class Tokens:
         try:
             await self._agent.call("PUT", "/v1/acl/policy", body)
         except AgentError as error:
-            if "already exists" not in error.body:
+            if error.code != Code.ALREADY_EXISTS:
                 raise
         self._policies.add(policy.name)
 

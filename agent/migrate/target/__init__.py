@@ -14,6 +14,8 @@ from agent.migrate.target.entries import entry_rank, with_retries, write_entries
 from agent.migrate.target.keys import delete_keys, write_keys
 from agent.migrate.target.nodes import write_nodes
 from agent.migrate.target.queries import write_queries
+from agent.parsing.error_texts import code_of_text
+from mesh.errors import Code
 from mesh.migrate.consul.items import ACL_KINDS, Item, Kind, Result
 
 _WRITERS = {"key": write_keys, "entry": write_entries, "query": write_queries, "node": write_nodes}
@@ -51,7 +53,7 @@ def delete_items(mesh: Cluster, kind: Kind, names: Iterable[str]) -> Iterator[Re
         else:
             path = f"/v1/acl/{kind}" if kind in ACL_KINDS else "/v1/query"
             reason = rejection(mesh, "DELETE", f"{path}/{quote(name, safe='')}", accept=(404,))
-        is_gone = not reason or "non-existent prepared query" in reason
+        is_gone = not reason or code_of_text(reason) == Code.QUERY_NOT_FOUND
         return Result(name, "deleted") if is_gone else Result(name, "rejected", reason)
 
     if kind == "key":

@@ -6,11 +6,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from agent.migrate.cluster import ApiError, Cluster, Params
+from mesh.errors import OUTAGES
 from mesh.migrate.consul.items import Item, Outcome
 
 BATCH_BYTES_MAX: Final = 384 << 10  # below the default of `txn_max_req_len`
 _INVALID: Final = (400, 409, 413, 500)  # as in Consul, most validation errors have the status 500
-_OUTAGES: Final = ("No cluster leader", "No known Consul servers", "leadership lost", "rpc error")
 
 
 class Policy(NamedTuple):
@@ -47,7 +47,7 @@ def batches(items: Iterable[Item], count_max: int) -> Iterator[list[Item]]:
 
 def is_rejection(error: ApiError) -> bool:
     """Return whether the error concerns the request's object, and not the cluster or the token."""
-    return error.status in _INVALID and not any(words in error.body for words in _OUTAGES)
+    return error.status in _INVALID and error.code not in OUTAGES
 
 
 def rejection(

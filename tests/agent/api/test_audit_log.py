@@ -14,7 +14,7 @@ from agent.state.guard import Judge
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.usage import Usage
-from mesh.errors import ConfigError
+from mesh.errors import CODE_HEADER, Code, ConfigError
 from mesh.http.head import RequestHead
 from tests.support.host.deadlines import DEADLINE_S
 
@@ -43,7 +43,7 @@ def test_a_line_says_who_did_what_from_where_and_no_secret(tmp_path):
     log = log_to(str(path), mode=0o600)
     log.note(HEAD, "secret", "10.0.0.1", ApiResponse(200))
     log.note(HEAD, "", "10.0.0.2", ApiResponse(403))
-    log.note(HEAD, "secret", "", ApiResponse(409, b'{"Errors":[{"What":"Permission denied: ..."}]}'))
+    log.note(HEAD, "secret", "", ApiResponse(409, headers=((CODE_HEADER, Code.PERMISSION_DENIED),)))
     deleted = RequestHead(b"DELETE", b"/v1/acl/token/5ec3e700-secret", None, b"localhost:8500", ())
     log.note(deleted, "secret", "10.0.0.1", ApiResponse(404))  # it was no accessor
     log.close()
