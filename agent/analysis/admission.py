@@ -1,22 +1,20 @@
 """The decision of a destination's sidecar on a request, made with the configuration that is rendered for it."""
 
-import time
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from agent.analysis.decision_text import decision_reason
-from agent.jwks.fetch import fetch_keys
+from agent.analysis.filters import filtered
 from agent.net.addresses import LOOPBACK
 from mesh.authz import Policy, Verdict
-from mesh.authz.rules import claims_in
 from mesh.effective.config import EffectiveConfig
-from mesh.errors import ProtocolError, Unreachable
+from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect, normalize_path
-from mesh.jwt.callers import Callers
+from mesh.jwt.callers import Identified
 from mesh.jwt.rules import KeySource, Provider
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
@@ -26,8 +24,8 @@ from mesh.names import ServiceRef
 from mesh.proxy.sidecar_config import InboundListener
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
+from mesh.proxyconfig.listener import AuthorizationConfig
 from mesh.proxyconfig.proxy_defaults import with_defaults
-from mesh.resources.token_providers import with_keys
 
 BY_DEFAULT = "the default policy (no intention matches)"
 _ANY_PORT = 65535  # in place of a port that the catalog does not have: rendering needs one
@@ -136,10 +134,13 @@ class InboundSidecar:
         self, caller: ServiceRef, head: RequestHead, rendered: "_Rendered", fetchable: Container[KeySource]
     ) -> Admission:
         listener = rendered.listener
-        head, rejection, problem = await verified(head, claims_in(listener.intentions), rendered.issuers, fetchable)
+        config = AuthorizationConfig(self._service, listener.intentions, listener.default_allow, listener.audit)
+        call, failures = await filtered(config, caller, head, rendered.issuers, fetchable)
+        rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return rejection
-        decision = self._described(self._policy(listener).verdict(caller, head), caller)
+        assert call.verdict is not None
+        decision = self._described(call.verdict, caller)
         return decision.with_remark(problem) if problem and decision.status != 200 else decision
 
     def _policy(self, listener: InboundListener) -> Policy:
@@ -166,33 +167,9 @@ class _Rendered(NamedTuple):
     issuers: tuple[Provider, ...]
 
 
-async def verified(
-    head: RequestHead, claims: frozenset[str], issuers: Sequence[Provider], fetchable: Container[KeySource]
-) -> tuple[RequestHead, Admission | None, str]:
-    """Verify a request's JWTs. Return the request with its claims, its rejection if any, and why a JWT was ignored."""
-    if not Callers(with_keys(issuers, lambda _source: ""), claims).has_tokens(head):
-        return head, None, ""
-    keys, failures = await _fetch_keys(issuers, fetchable)
-    identified = Callers(with_keys(issuers, lambda source: keys.get(source, "")), claims).identify(head, time.time())
-    if identified.refusal is not None:
-        details = "; ".join((str(identified.refusal), *failures))
-        reason = f"JWT validation failed ({details})"
-        return head, Admission(identified.refusal.status, f"JWT validation: {details}", reason), ""
-    return identified.judged(head), None, "; ".join(filter(None, (identified.problem, *failures)))
-
-
-async def _fetch_keys(
-    issuers: Iterable[Provider], fetchable: Container[KeySource]
-) -> tuple[dict[KeySource, str], list[str]]:
-    """Return the issuers' keys by source, and a message for each source that could not be fetched."""
-    keys: dict[KeySource, str] = {}
-    failures: list[str] = []
-    for source in dict.fromkeys(one.source for one in issuers if one.source is not None):
-        if source not in fetchable:
-            failures.append(f"the keys at {source} are not fetched until the resource is applied")
-            continue
-        try:
-            keys[source] = await fetch_keys(source)
-        except Unreachable as error:
-            failures.append(str(error))
-    return keys, failures
+def jwt_outcome(jwt: Identified | None, failures: Sequence[str]) -> tuple[Admission | None, str]:
+    """Return the rejection of a request's JWTs, if any, and otherwise why one was ignored."""
+    if jwt is None or jwt.refusal is None:
+        return None, "; ".join(filter(None, (jwt.problem if jwt else "", *failures)))
+    details = "; ".join((str(jwt.refusal), *failures))
+    return Admission(jwt.refusal.status, f"JWT validation: {details}", f"JWT validation failed ({details})"), ""

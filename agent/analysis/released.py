@@ -3,13 +3,16 @@
 It is not in `mesh.compat`, because the library does not import the agent.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+import time
+from collections.abc import Container, Iterable, Mapping, Sequence
 
-from agent.analysis.admission import Admission, InboundSidecar
+from agent.analysis.admission import Admission, InboundSidecar, jwt_outcome
+from agent.analysis.filters import jwt_verifier
 from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.http.head import RequestHead
+from mesh.jwt.rules import KeySource, Provider
 from mesh.model.catalog import Proxy, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
@@ -47,3 +50,13 @@ async def misplaced(backend: Backend, written: Iterable[ConfigEntry]) -> dict[st
             key = one.subject.replace(" ", "/", 1)
             notes[key] = (*notes.get(key, ()), f"{one.text}: {one.advice}")
     return notes
+
+
+async def verified(
+    head: RequestHead, claims: frozenset[str], issuers: Sequence[Provider], fetchable: Container[KeySource]
+) -> tuple[RequestHead, Admission | None, str]:
+    """Verify a request's JWTs. Return the request with its claims, its rejection if any, and why a JWT was ignored."""
+    verifier, failures = await jwt_verifier(head, claims, issuers, fetchable)
+    jwt = None if verifier is None else verifier.identify(head, time.time())
+    rejection, problem = jwt_outcome(jwt, failures)
+    return head if jwt is None or rejection is not None else jwt.judged(head), rejection, problem

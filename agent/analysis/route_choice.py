@@ -1,5 +1,6 @@
 """The routing decision of a caller's sidecar, made by the sidecar's own router from the rendered listener."""
 
+import random
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice, takewhile
@@ -7,9 +8,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from agent.analysis.filters import AnyConnection
+from mesh.filters.base import Call
+from mesh.filters.chain import explain_filters, route_filters
 from mesh.filters.headers.edits import EditContext
-from mesh.http.head import Headers, RequestHead
+from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.model.match import RouteMatch
+from mesh.names import ServiceRef
 from mesh.proxy.description import (
     action_in_words,
     extras_in_words,
@@ -17,7 +22,7 @@ from mesh.proxy.description import (
     retries_in_words,
     tcp_action_in_words,
 )
-from mesh.proxy.replies import FAULT_ABORT_BODY, NO_ROUTE
+from mesh.proxy.replies import NO_ROUTE
 from mesh.proxy.router import Route, Router, rewritten
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
@@ -182,23 +187,15 @@ def _context(route: Route, head: RequestHead, target: str = "") -> EditContext:
 
 
 def _local_responses(route: Route, head: RequestHead) -> Iterator[LocalResponse]:
-    """Yield a CORS preflight's response, or else an injected abort and the route's redirect or direct response."""
-    origin = route.cors.allowed_origin(head) if route.cors is not None else None
-    preflight = route.cors.preflight(head, origin) if route.cors is not None else None
-    if preflight is not None:
-        yield LocalResponse(200, headers=header_values(preflight))
-        return
-    aborted = route.abort.percent if route.abort is not None else 0.0
-    if route.abort is not None and aborted:
-        yield LocalResponse(route.abort.status, aborted, body=FAULT_ABORT_BODY.decode())
-    answer = route.answer(head)
-    if answer is not None and aborted < 100:
-        headers = answer.headers
-        if route.response_edits is not None:
-            headers = route.response_edits.apply(headers, _context(route, head), head.headers)
-        if route.cors is not None and origin is not None:
-            headers = route.cors.response_headers(headers, origin)
-        yield LocalResponse(answer.status, 100.0 - aborted, header_values(headers), answer.body.decode())
+    """Yield the responses of the route's filters, and its redirect or direct response for the other requests."""
+    call = Call(AnyConnection(ServiceRef("")), head, 0.0)
+    call.response_edits, call.context = route.response_edits, _context(route, head)
+    explain_filters(route_filters(route, None, random.Random(0)), call)
+    yield from (LocalResponse(one.status, percent, body=one.body.decode()) for one, percent in call.chances)
+    reply, rest = call.reply or route.answer(head), 100.0 - sum(percent for _reply, percent in call.chances)
+    if reply is not None and rest > 0:
+        headers = call.response_head(ResponseHead(reply.status, reply.headers)).headers
+        yield LocalResponse(reply.status, rest, header_values(headers), reply.body.decode())
 
 
 def _default_settings(rule: Rule, target: TargetConfig) -> Iterator[str]:

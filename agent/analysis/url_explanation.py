@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.analysis.admission import Admission, verified
+from agent.analysis.admission import Admission, jwt_outcome
 from agent.analysis.arrivals import Arrivals, Intentions, strictest, undisclosed
 from agent.analysis.decision_text import decision_reason
 from agent.analysis.explanation import (
@@ -18,6 +18,7 @@ from agent.analysis.explanation import (
     reports_of,
 )
 from agent.analysis.external_calls import calls_to, direct_admission
+from agent.analysis.filters import filtered
 from agent.analysis.findings import NAMES_MAX
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.analysis.gateway_state import GatewayState
@@ -27,7 +28,6 @@ from agent.analysis.route_choice import LocalResponse, OutboundSidecar, RouteCho
 from agent.sidecars.chain_check import computed
 from agent.state.backend import Backend
 from mesh.authz import Policy
-from mesh.authz.rules import claims_in
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect, normalize_path
@@ -40,6 +40,7 @@ from mesh.names import ServiceRef
 from mesh.proxy.forwarded import ForwardedHeaders, Peer, UnderscoreInName
 from mesh.proxy.sidecar_config import FilterChain, OutboundListener, TargetConfig
 from mesh.proxyconfig.gateway import listener_issuers
+from mesh.proxyconfig.listener import AuthorizationConfig
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget
@@ -191,8 +192,7 @@ async def _enter(
             403, f"the TLS handshake fails, because {entry.members[0].label} {needs} the mesh's mTLS"
         )
     is_http, name = chain.protocol == "http", entry.view.name
-    policy = Policy(chain.intentions, default_allow=chain.default_allow, service=name, http=is_http)
-    problem = ""
+    client, problem = caller or ServiceRef(""), ""
     if is_http:
         forwarded = ForwardedHeaders(listener.edge, "https" if url.is_tls else "http", listener.port)
         try:
@@ -205,12 +205,15 @@ async def _enter(
         except UnderscoreInName as error:
             return head, _rejected(400, f"the header name {error} has an underscore")
         issuers = listener_issuers(entry.view.facts, entry.members[0].listener, chain.route_claims, [])
-        claims = claims_in(chain.intentions).union(chain.route_claims)
-        head, rejection, problem = await verified(head, claims, issuers, fetchable)
+        config = AuthorizationConfig(name, chain.intentions, chain.default_allow, route_claims=chain.route_claims)
+        call, failures = await filtered(config, client, head, issuers, fetchable)
+        rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return head, rejection
-    client = caller or ServiceRef("")
-    verdict = policy.verdict(client, head) if is_http else policy.connection(client)
+        assert call.verdict is not None
+        head, verdict = call.request, call.verdict
+    else:
+        verdict = Policy(chain.intentions, default_allow=chain.default_allow, service=name).connection(client)
     if verdict.allowed:
         return head, _ACCEPTED
     if caller is not None and "=>" in verdict.rule:  # one rule stands for several intentions

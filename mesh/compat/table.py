@@ -266,7 +266,10 @@ MOVED_MODULES: dict[str, str] = {
 
 # Current module path (or the old one, if the module is gone): old name: current location as "module:name".
 MOVED_NAMES: dict[str, dict[str, str]] = {
-    "agent.analysis.admission": {"admission": "agent.analysis.released:admission"},
+    "agent.analysis.admission": {
+        "admission": "agent.analysis.released:admission",
+        "verified": "agent.analysis.released:verified",
+    },
     "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
     "agent.analysis.explanation": {
         "Asked": "agent.analysis.explanation:ExplainedRequest",
@@ -297,13 +300,17 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.dataplane.downstream.authorizer": {
         "Gate": "agent.dataplane.downstream.authorizer:Authorizer",
         "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REFUSALS_LOGGED_MAX",
+        "with_origin": "mesh.filters.access:with_origin",
     },
     "agent.dataplane.downstream.http_accepted": {
         "HEAD_TIMEOUT_S": "agent.dataplane.downstream.http1_session:HEAD_TIMEOUT_S",
         "HELD_BYTES_MAX": "agent.dataplane.downstream.http1_session:HELD_BYTES_MAX",
     },
     "agent.dataplane.downstream.http_acceptor": {"Metadata": "mesh.proxyconfig.listener:Metadata"},
-    "agent.dataplane.downstream.routing": {"Dress": "mesh.proxy.interfaces:ResponseFilter"},
+    "agent.dataplane.downstream.routing": {
+        "Dress": "mesh.proxy.interfaces:ResponseFilter",
+        "rate_limited": "mesh.filters.rate_limit.filter:rate_limited",
+    },
     "agent.dataplane.downstream.transparent": {
         "OutboundTransparent": "agent.dataplane.downstream.transparent:TransparentAcceptor",
         "SO_ORIGINAL_DST": "agent.dataplane.io.sockets:SO_ORIGINAL_DST",

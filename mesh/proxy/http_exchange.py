@@ -3,9 +3,10 @@
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
 response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer plus
-one read. `retry_attempts` handles a failed first attempt, and `mirror` handles mirrored requests.
+one read. `retry_attempts` handles a failed first attempt, and `mesh.filters.mirror` handles mirrored requests.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,7 +21,7 @@ from mesh.proxy.app_unreachable import take_mark
 from mesh.proxy.first_attempt import FirstAttempt
 from mesh.proxy.grpc_call import awaited_s, with_time_left
 from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED
-from mesh.proxy.interfaces import Caller, Channel, Dispatcher, Plan
+from mesh.proxy.interfaces import Caller, Channel, Dispatcher, Plan, Timer
 from mesh.proxy.relay import Relay
 from mesh.proxy.replies import (
     DENIED,
@@ -52,7 +53,7 @@ RELAY_IDLE_TIMEOUT_S: Final = 3600.0  # the default idle timeout after an upgrad
 class Exchange(FirstAttempt):
     """The state machine of one request and its response. `begin` starts it."""
 
-    __slots__ = ("_again", "_early_head", "_held", "_relay", "idle_s", "mirrors", "request_deadline")
+    __slots__ = ("_again", "_early_head", "_held", "_relay", "idle_s", "mirrors", "request_deadline", "wait")
 
     def __init__(
         self,
@@ -74,6 +75,7 @@ class Exchange(FirstAttempt):
         self.mirrors: tuple[Exchange, ...] = ()
         self.request_deadline = _NEVER
         self.idle_s = plan.idle_s
+        self.wait: Callable[[Exchange], Timer] | None = None  # starts the work of a filter, which ends with `resume`
         self._again: RetryAttempts | None = None
         self._held = False  # reading from the caller is paused
         self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
@@ -89,8 +91,19 @@ class Exchange(FirstAttempt):
         if body:
             self.bytes_received = len(body)
             self._retain(body)
-        now = self.started_at
-        if ended and self.plan.request_timeout_s:
+        self._schedule(self.started_at)
+
+    def resume(self, decided: "Exchange") -> None:
+        """Continue after a filter has waited. `decided` has not begun, and has the result of the remaining filters."""
+        self._timer = None
+        self.plan, self.request, self.forwarded = decided.plan, decided.request, decided.forwarded
+        self.decision, self.context, self.request_hash = decided.decision, decided.context, decided.request_hash
+        self.idle_s, self.wait = decided.idle_s, decided.wait
+        self.delayed_until = self.dispatcher.reactor.now
+        self._schedule(self.delayed_until)
+
+    def _schedule(self, now: float) -> None:
+        if self.request_ended and self.plan.request_timeout_s:
             self.request_deadline = now + self.plan.request_timeout_s
         delay_s = self.plan.delay_s
         if delay_s > 0.0:
@@ -98,9 +111,11 @@ class Exchange(FirstAttempt):
             self.delayed_until = now + delay_s
             self.request_deadline += delay_s
         if self.plan.call_s:
-            self.request_deadline = now + self.plan.call_s
+            self.request_deadline = self.started_at + self.plan.call_s
         self.near.set_deadline(min(self.request_deadline, now + self.idle_s))
-        if delay_s > 0.0:
+        if self.wait is not None:
+            self._timer = self.wait(self)
+        elif delay_s > 0.0:
             self.pause(delay_s, self._start)
         else:
             self._start()
@@ -284,6 +299,8 @@ class Exchange(FirstAttempt):
             head = self.plan.dress(self, head)
         self.response_head = head
         self.reply_body = body
+        if self.plan.filter_body is not None:
+            body = self.plan.filter_body(body, ended=True)
         data = codec.send_response(head, self.request)
         told = codec.send_body(body)  # empty in a response to HEAD
         self.bytes_sent = len(body) if response_has_body(self.request.method, head.status) else 0
@@ -308,6 +325,8 @@ class Exchange(FirstAttempt):
         """Handle the result of one read from the channel: any of head, body bytes, trailers and end."""
         if head is None:
             if self._early_head is None:
+                if self.plan.filter_body is not None:
+                    body = self.plan.filter_body(body, ended=ended)
                 data = self.near.codec.send_body(body) if body else b""
                 self._answer(data, len(body), ended=ended, trailers=trailers)
                 return
@@ -368,6 +387,8 @@ class Exchange(FirstAttempt):
         if head.status == 101:
             self._start_relay(data)
             return
+        if self.plan.filter_body is not None:
+            body = self.plan.filter_body(body, ended=ended)
         if body:
             data += codec.send_body(body)
         self._answer(data, len(body), ended=ended, trailers=trailers)

@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from mesh.filters.base import BodyHook
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.relay import Pipe, Relay
 from mesh.proxy.replies import Reply
@@ -205,15 +206,16 @@ class Plan:
     """The routing decision for a request. Similar requests share a plan, so it is immutable once an exchange has it.
 
     `chosen` is the route's weighted target. `answer` is a local reply that replaces forwarding. `delay_s` is an
-    injected delay. `dress` filters the response head on its way to the caller.
+    injected delay. `dress` filters the response head on its way to the caller, and `filter_body` each part of the body.
+    `mirrors` are the targets that get a copy of the request.
 
     `request_timeout_s` runs from the end of the request to the end of the response, or to its head with `until_head`.
     `call_s` runs from the request head to the end of the exchange.
     """
 
     __slots__ = (
-        "answer", "call_s", "chosen", "delay_s", "dress", "idle_is_set", "idle_s", "request_timeout_s", "retry",
-        "route", "target", "until_head",
+        "answer", "call_s", "chosen", "delay_s", "dress", "filter_body", "idle_is_set", "idle_s", "mirrors",
+        "request_timeout_s", "retry", "route", "target", "until_head",
     )  # fmt: skip
 
     def __init__(
@@ -241,6 +243,8 @@ class Plan:
         self.delay_s = delay_s
         self.until_head = until_head
         self.call_s = 0.0
+        self.filter_body: BodyHook | None = None
+        self.mirrors: tuple[str, ...] = ()
         self.idle_is_set = idle_s != IDLE_TIMEOUT_S  # otherwise streams and WebSockets get a longer default
 
     def set_idle_timeout(self, seconds: float) -> None:
@@ -256,6 +260,8 @@ class Plan:
             delay_s=self.delay_s, until_head=self.until_head,
         )  # fmt: skip
         copied.call_s = self.call_s
+        copied.filter_body = self.filter_body
+        copied.mirrors = self.mirrors
         copied.idle_is_set = self.idle_is_set
         return copied
 
@@ -302,7 +308,7 @@ class RequestRecord(Attempt):
         self.tried: tuple[object, ...] = ()  # endpoints that retries must skip
         self.attempts = 0
         self.spare_attempts = 0  # failed connections that do not count as retries; the target sets it
-        self.delayed_until = 0.0  # end of an injected delay; the request timeout and service time start after it
+        self.delayed_until = 0.0  # end of a delay or a filter's wait; the request timeout and service time start there
         self.request_ended = False
         self.request_ended_at = 0.0
         self.sent_at = 0.0

@@ -5,21 +5,21 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec.structs import replace
-
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics, Sample
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.logs.repeats import RepeatedLog
-from mesh.authz import Policy, SourceRule, Verdict
+from mesh.authz import SourceRule, Verdict
 from mesh.authz.observed import EdgeTable, ObservedListener
-from mesh.authz.rules import claims_in, reads_addresses
-from mesh.http.head import Origin, RequestHead
+from mesh.authz.rules import reads_addresses
+from mesh.filters.access import INVALID_JWT, AccessControl, tested_claims
+from mesh.filters.base import Call
+from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers, Identified
 from mesh.jwt.rules import TokenRule
 from mesh.names import ServiceRef
-from mesh.proxy.replies import DENIED, Reply, bad_token
+from mesh.proxy.replies import Reply
 from mesh.proxyconfig.listener import AuthorizationConfig
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -28,34 +28,20 @@ AUDITED_SOURCES_MAX: Final = 100  # callers with a counter of their own; the oth
 PLAINTEXT: Final = "plaintext"  # the label value for a caller without an identity
 
 _EXPIRED: Final = Verdict(allowed=False, rule="expired certificate")
-_INVALID_JWT: Final = Verdict(allowed=False, rule="invalid JWT")
 
 _JwtKey = tuple[tuple[TokenRule, ...], frozenset[str]]
 _PolicyKey = tuple[tuple[SourceRule, ...], bool, bool, str]
 
 
-def with_origin(request: RequestHead, accepted: HttpAccepted) -> RequestHead:
-    """Return the request with its IP addresses. Only a gateway believes X-Forwarded-For: any service could forge it."""
-    if request.origin is not None:
-        return request
-    head = request.copy()
-    head.claims = request.claims
-    head.origin = Origin(accepted.peer, accepted.peer)
-    return head
-
-
-class Authorizer:
+class Authorizer(AccessControl):
     """The authorization policy of one listener, with the counters of its decisions. It denies until it is updated."""
 
     def __init__(self, reactor: Reactor, metrics: ListenerMetrics, *, http: bool) -> None:
-        self.policy = Policy((), default_allow=False)
+        super().__init__(http=http)
         self.edges = EdgeTable(reactor.now)
-        self.jwt: Callers | None = None  # None if the listener has no JWT issuers
-        self.reads_addresses = False  # the policy needs requests that `with_origin` has prepared
         self._identity: SidecarIdentity  # its clock is corrected for this host's offset
         self._reactor = reactor
         self._metrics = metrics
-        self._http = http
         self.service = ""
         self.caller = ""  # the only one, if `service` is an external host
         self._policy_key: _PolicyKey | None = None
@@ -73,7 +59,7 @@ class Authorizer:
         if not self._http or not config.tokens:
             self.jwt = self._jwt_key = None
             return
-        key = (config.tokens, claims_in(config.rules).union(config.route_claims))
+        key = (config.tokens, tested_claims(config))
         if key != self._jwt_key:
             self.jwt, self._jwt_key = Callers(*key), key
 
@@ -84,13 +70,7 @@ class Authorizer:
             return False
         self._policy_key = key
         self.reads_addresses = reads_addresses(config.rules)
-        self.policy = Policy(
-            config.rules,
-            default_allow=config.default_allow,
-            service=config.service,
-            http=self._http,
-            audit=config.audit,
-        )
+        self.compile_policy(config)
         return True
 
     # ---- decisions
@@ -109,11 +89,17 @@ class Authorizer:
         """Verify the JWTs of a request. Return None if the listener has no JWT issuers."""
         return None if self.jwt is None else self.jwt.identify(request, self._identity.now_s())
 
+    def authorize(self, call: Call) -> Verdict:
+        """Authorize and count the request of a filter."""
+        accepted = call.connection
+        assert isinstance(accepted, HttpAccepted)
+        return self.authorize_request(accepted, call.request, call.jwt)
+
     def authorize_request(self, accepted: HttpAccepted, request: RequestHead, jwt: Identified | None) -> Verdict:
         """Authorize and count a request. If it is not allowed, `deny` returns the response."""
         source = accepted.caller
         if jwt is not None and jwt.refusal is not None:
-            verdict = _INVALID_JWT
+            verdict = INVALID_JWT
         elif time.time() > accepted.valid_until_s:
             accepted.last()  # a caller that renews its certificate has reconnected long before
             return _EXPIRED
@@ -128,15 +114,9 @@ class Authorizer:
     def deny(self, verdict: Verdict, request: RequestHead, jwt: Identified | None) -> tuple[Reply, str]:
         """Count a denied request, and return its response and the reason for the access log."""
         self._metrics.denied += 1
-        if jwt is not None and jwt.refusal is not None:
-            reason = str(jwt.refusal)
-            self._count_bad_token(reason)
-            return bad_token(jwt.refusal.status, reason, request), f"denied: {reason}"
-        reply = replace(DENIED, details=verdict.details)
-        if jwt is not None and jwt.problem:
-            self._count_bad_token(jwt.problem)
-            return reply, f"{verdict.text} ({jwt.problem})"
-        return reply, verdict.text
+        if jwt is not None and (jwt.refusal is not None or jwt.problem):
+            self._count_bad_token(jwt.problem if jwt.refusal is None else str(jwt.refusal))
+        return super().deny(verdict, request, jwt)
 
     # ---- counters
 

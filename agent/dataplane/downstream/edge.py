@@ -4,7 +4,7 @@ import random
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.downstream.routing import rate_limited
+from mesh.filters.rate_limit.filter import rate_limited
 from mesh.http.head import RequestHead
 from mesh.proxy.client_requests import ClientRequests
 from mesh.proxy.edge_hosts import HostCheck

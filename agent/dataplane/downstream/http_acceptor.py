@@ -1,24 +1,28 @@
-"""An HTTP listener: passes each request through the listener's parts, and starts its exchange."""
+"""An HTTP listener: passes each request through the listener's filters, and starts its exchange."""
 
 import socket
 import ssl
 import time
+from functools import partial
 from typing import Final
 
 from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.downstream.acceptor import BaseAcceptor
-from agent.dataplane.downstream.authorizer import Authorizer, with_origin
+from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.edge import Edge
 from agent.dataplane.downstream.first_bytes import FirstBytes
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.request_headers import RequestHeaders
 from agent.dataplane.downstream.router import HttpRouter
-from agent.dataplane.downstream.routing import with_cookies
+from agent.dataplane.downstream.routing import add_hooks, with_cookies
 from agent.dataplane.downstream.stats import ListenerStats
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.filters.access import with_origin
+from mesh.filters.base import Call
+from mesh.filters.chain import Filters, listener_filters, run_filters
 from mesh.http.events import Rejected
 from mesh.http.head import Headers, RequestHead
 from mesh.http.path import DEFAULT_POLICY
@@ -26,7 +30,7 @@ from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.access_log.connection import refused_input
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Caller, Plan, RequestRecord
+from mesh.proxy.interfaces import Caller, Plan, RequestRecord, Timer
 from mesh.proxyconfig.listener import ListenerConfig
 
 # How long a request in flight may continue after a policy change denies it. Equal to the default request timeout.
@@ -54,6 +58,7 @@ class HttpAcceptor(BaseAcceptor):
         self.unreached: Headers = ()  # see `mesh.proxy.app_unreachable`
         self.edge: Edge | None = None  # set if the clients are outside the mesh
         self.is_edge = False
+        self._filters: Filters = ()
         self._headers = RequestHeaders(tls, stats)
         self._path_policy = DEFAULT_POLICY
         self._default_authority = b""
@@ -78,6 +83,7 @@ class HttpAcceptor(BaseAcceptor):
                 if accepted.session is not None:
                     accepted.session.set_path_policy(self._path_policy)
         super().update(config, identity)
+        self._filters = listener_filters(self.authorizer, self.router.bucket)
 
     def enforce_policy(self) -> None:
         """End denied WebSockets immediately, and other denied requests after `REVOCATION_GRACE_S`."""
@@ -95,8 +101,8 @@ class HttpAcceptor(BaseAcceptor):
         for accepted in tuple(self.accepted):
             meets_tls = self.tls.allows(accepted)
             for exchange in accepted.exchanges:
-                if authorizer is None or (relays_only and not exchange.relaying):
-                    continue
+                if authorizer is None or (relays_only and not exchange.relaying) or exchange.wait is not None:
+                    continue  # a request that waits is authorized when it resumes
                 verdict = authorizer.policy.verdict(accepted.caller, with_origin(exchange.request, accepted))
                 if not (meets_tls and verdict.allowed):
                     self.metrics.denied += 1
@@ -167,21 +173,38 @@ class HttpAcceptor(BaseAcceptor):
             request, own = self.edge.admit(accepted, request, now)
             if own is not None:
                 return Exchange(caller, self, self.router.local_plan(own), request, now)
-        decision, passed = "", request
-        authorizer = self.authorizer
-        if authorizer is not None:
-            jwt = authorizer.authenticate(request)
-            if jwt is not None:
-                passed, request = jwt.forwarded(request), jwt.judged(request)
-            if authorizer.reads_addresses:
-                request = with_origin(request, accepted)
-            verdict = authorizer.authorize_request(accepted, request, jwt)
-            if not verdict.allowed:
-                reply, decision = authorizer.deny(verdict, request, jwt)
-                return Exchange(caller, self, Plan(self.target, answer=reply), request, now, decision=decision)
-            decision = verdict.text
-        router = self.router
-        forwarded, plan, context = self._headers.apply(accepted, router.plan(request, accepted, now), passed)
+        call = Call(accepted, request, now)
+        if self._filters and not run_filters(self._filters, call):
+            return self._stopped(caller, accepted, call)
+        return self._routed(caller, accepted, call)
+
+    def _stopped(self, caller: Caller, accepted: HttpAccepted, call: Call) -> Exchange:
+        """Return the exchange of a request to which a filter has responded, or for which it waits."""
+        assert call.reply is not None or call.wait is not None, "a filter that stops a request responds or waits"
+        plan = Plan(self.target, answer=call.reply)
+        add_hooks(plan, call, first=False)
+        exchange = Exchange(caller, self, plan, call.request, call.now, decision=call.decision)
+        if call.wait is not None:
+            exchange.wait = partial(self._wait, accepted, call)
+        return exchange
+
+    def _wait(self, accepted: HttpAccepted, call: Call, exchange: Exchange) -> Timer:
+        start, call.wait = call.wait, None
+        assert start is not None
+        return start(partial(self._resume, accepted, call, exchange))
+
+    def _resume(self, accepted: HttpAccepted, call: Call, exchange: Exchange) -> None:
+        call.now = self.reactor.now
+        if call.reply is None and run_filters(call.remaining, call):
+            exchange.resume(self._routed(exchange.near, accepted, call))
+        else:
+            exchange.resume(self._stopped(exchange.near, accepted, call))
+
+    def _routed(self, caller: Caller, accepted: HttpAccepted, call: Call) -> Exchange:
+        """Return the exchange of a request that has passed the listener's filters."""
+        router, request = self.router, call.request
+        plan = router.plan(request, accepted, call.now) if call.reply is None else Plan(self.target, answer=call.reply)
+        forwarded, plan, context = self._headers.apply(accepted, plan, call.forwarded)
         if router.routing is not None:
             forwarded = router.routing.forwarded(plan, request, forwarded, accepted)
         target = plan.target
@@ -193,8 +216,11 @@ class HttpAcceptor(BaseAcceptor):
             if cookies:
                 plan = plan.copy()
                 plan.dress = with_cookies(plan.dress, cookies)
+        if call.header_hooks or call.body_hooks:
+            plan = plan.copy()
+            add_hooks(plan, call, first=False)
         return Exchange(
-            caller, self, plan, request, now, forwarded=forwarded, decision=decision, context=context,
+            caller, self, plan, request, call.now, forwarded=forwarded, decision=call.decision, context=context,
             request_hash=request_hash,
         )  # fmt: skip
 

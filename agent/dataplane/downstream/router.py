@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.downstream.routing import Routing, for_outside, rate_limited, with_times
+from agent.dataplane.downstream.routing import Routing, for_outside, with_times
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.endpoint import Endpoint, key_of
@@ -48,7 +48,7 @@ class ListenerRouter:
         self._reactor = reactor
         self._new_target = new_target
         self._rows = rows
-        self._bucket: TokenBucket | None = None
+        self.bucket: TokenBucket | None = None
         self._wanted: dict[str, TargetConfig] = {}
         self._settings: _TargetSettings | None = None
 
@@ -109,11 +109,11 @@ class ListenerRouter:
     def _set_rate_limit(self, policy: RateLimit | None) -> None:
         """Change the limit without refilling the bucket."""
         if policy is None:
-            self._bucket = None
-        elif self._bucket is None:
-            self._bucket = TokenBucket(policy, self.target.rng, now=self._reactor.now, row=self._rows(""))
-        elif self._bucket.policy != policy:
-            self._bucket.set_policy(policy, self._reactor.now)
+            self.bucket = None
+        elif self.bucket is None:
+            self.bucket = TokenBucket(policy, self.target.rng, now=self._reactor.now, row=self._rows(""))
+        elif self.bucket.policy != policy:
+            self.bucket.set_policy(policy, self._reactor.now)
 
     def close(self) -> None:
         """Close the idle upstream connections of all targets."""
@@ -146,7 +146,7 @@ class TcpRouter(ListenerRouter):
 
     def is_within_rate_limit(self) -> bool:
         """Count a new connection against the rate limit, and return False if that is exceeded."""
-        return self._bucket is None or self._bucket.take(self._reactor.now)
+        return self.bucket is None or self.bucket.take(self._reactor.now)
 
     def choose(self, server_name: str) -> PooledTarget | None:
         """Return the target of a new connection, or None if no route leads anywhere."""
@@ -215,9 +215,7 @@ class HttpRouter(ListenerRouter):
 
     def plan(self, request: RequestHead, accepted: HttpAccepted, now: float) -> Plan:
         """Return the target and timeouts of a request, or the local response that it gets instead."""
-        bucket, routing = self._bucket, self.routing
-        if bucket is not None and not bucket.take(now):
-            return Plan(self.target, retry=self.target.retry, answer=rate_limited(bucket.policy))
+        routing = self.routing
         return self._default_plan if routing is None else routing.plan(request, accepted)
 
 

@@ -1,19 +1,18 @@
-"""Applies routes to a request: its target, timeouts, header edits, faults and local responses."""
+"""Applies routes to a request: its target, its timeouts, its filters and its rewrites."""
 
 import random
 import socket
 import time
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.mirrors import Mirrors
 from agent.dataplane.upstream.target import PooledTarget
-from mesh.filters.faults.filter import abort_status, delay_s
-from mesh.filters.headers.edits import EditContext, Edits
-from mesh.filters.mirror.filter import mirror_targets
+from mesh.filters.base import Call
+from mesh.filters.chain import Filters, route_filters, run_filters
+from mesh.filters.headers.edits import EditContext
 from mesh.http.fields import first_value, http_date
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.access_log.times import milliseconds
@@ -25,18 +24,13 @@ from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.replies import (
     EDGE_NO_HOST,
     EDGE_NO_ROUTE,
-    FAULT_ABORT_BODY,
-    FAULT_ABORT_DETAILS,
     NO_ROUTE,
     NO_TARGET,
-    RATE_LIMITED_BODY,
     Reply,
 )
 from mesh.proxy.router import Route, Router, RouteTarget, rewritten
-from mesh.traffic.policy import RateLimit
 from mesh.traffic.route import Rule
 
-_CORS_DETAILS: Final = "cors_response"
 _HOSTNAME: Final = socket.gethostname()
 _SERVICE_TIME: Final = b"x-envoy-upstream-service-time"
 _SERVICE_TIMES: Final[tuple[Headers, ...]] = tuple(((_SERVICE_TIME, b"%d" % value),) for value in range(256))
@@ -81,15 +75,29 @@ def with_cookies(dress: ResponseFilter | None, cookies: tuple[bytes, ...]) -> Re
     return add_cookies
 
 
-@lru_cache(maxsize=256)
-def rate_limited(policy: RateLimit) -> Reply:
-    """Return the response to a request that exceeds a rate limit."""
-    headers = tuple((name.encode(), value.encode()) for name, value in policy.response_headers)
-    return Reply(policy.status, RATE_LIMITED_BODY, "RL", headers, "local_rate_limited")
+def add_hooks(plan: Plan, call: Call, *, first: bool) -> None:
+    """Make a plan run the response hooks of a call's filters, either `first` or after those that it has."""
+    head_filter, body_filter = plan.dress, plan.filter_body
+
+    def filter_head(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
+        call.forwarded, call.upstream_host = exchange.forwarded, exchange.endpoint_host
+        if head_filter is None:
+            return call.response_head(head)
+        if first:
+            return head_filter(exchange, call.response_head(head))
+        return call.response_head(head_filter(exchange, head))
+
+    def filter_body(data: bytes, *, ended: bool) -> bytes:
+        return call.response_body(data if body_filter is None else body_filter(data, ended=ended), ended=ended)
+
+    if call.header_hooks:
+        plan.dress = filter_head
+    if call.body_hooks:
+        plan.filter_body = filter_body
 
 
 class Routing:
-    """The compiled routes of one listener, with their rate limits and mirrors."""
+    """The compiled routes of one listener, with their filters."""
 
     def __init__(
         self,
@@ -110,6 +118,7 @@ class Routing:
         self._mirrors = Mirrors(reactor, rng)
         self._buckets: dict[tuple[str, str, int], TokenBucket] = {}
         self._bucket_of: dict[Route, TokenBucket] = {}
+        self._filters: dict[Route, Filters] = {}  # built at a route's first request
 
     def adopt(self, former: "Routing | None") -> None:
         """Create the routes' token buckets. A route that `former` also had keeps its bucket."""
@@ -150,12 +159,21 @@ class Routing:
             if self.router.edge:
                 plan.answer = EDGE_NO_ROUTE if self.router.has_host(request.authority) else EDGE_NO_HOST
             return plan
-        if not route.plain:
-            return self._plan_per_request(route, request, accepted)
         found = self._plans.get(route)
-        if found is None:
-            found = self._plans[route] = self._shared_plan(route, route.targets[0])
-        return found
+        if found is not None:
+            return found
+        filters = self._filters.get(route)
+        if filters is None:
+            filters = self._filters[route] = route_filters(route, self._bucket_of.get(route), self._rng)
+        plan = self._shared_plan(route, route.choose(self._rng) if route.targets else None)
+        if route.plain and not filters:
+            self._plans[route] = plan
+        made = route.answer(request)
+        if made is not None:
+            plan.answer = Reply(made.status, made.body, "", made.headers, made.details)
+        if filters:
+            self._filter(plan, route, filters, request, accepted)
+        return plan
 
     def _shared_plan(self, route: Route, chosen: RouteTarget | None) -> Plan:
         """Return the part of the plan that all requests of a route to the target `chosen`, if any, share."""
@@ -178,40 +196,19 @@ class Routing:
             plan.set_idle_timeout(route.idle_s)
         return plan
 
-    def _plan_per_request(self, route: Route, request: RequestHead, accepted: HttpAccepted) -> Plan:
-        """Return the plan of a route that decides for each request, by weights, faults or rate limits."""
-        plan = self._shared_plan(route, route.choose(self._rng) if route.targets else None)
-        made = route.answer(request)
-        if made is not None:
-            plan.answer = Reply(made.status, made.body, "", made.headers, made.details)
-        local = self._local_response(route, request)
-        if local is not None:
-            plan.answer = local
-            if local.details == _CORS_DETAILS:
-                return plan  # a preflight is answered before faults are injected, as in Envoy
-        self._set_response_filter(plan, route, request, accepted)
-        plan.delay_s = delay_s(route.delay, self._rng)
-        return plan
-
-    def _local_response(self, route: Route, request: RequestHead) -> Reply | None:
-        """Return the local response that overrides the route: a rate limit, a CORS preflight or an abort."""
-        bucket = self._bucket_of.get(route)
-        if bucket is not None and not bucket.take(self._reactor.now):
-            return rate_limited(bucket.policy)
-        if route.cors is not None:
-            preflight = route.cors.preflight(request, route.cors.allowed_origin(request))
-            if preflight is not None:
-                return Reply(200, b"", "", preflight, _CORS_DETAILS)
-        status = abort_status(route.abort, self._rng)
-        return Reply(status, FAULT_ABORT_BODY, "FI", (), FAULT_ABORT_DETAILS) if status else None
-
-    def _set_response_filter(self, plan: Plan, route: Route, request: RequestHead, accepted: HttpAccepted) -> None:
-        edits = route.response_edits if plan.chosen is None else plan.chosen.response_edits
-        origin = route.cors.allowed_origin(request) if route.cors is not None else None
-        if edits is None and origin is None:
-            return
-        context = self._context(plan, request, accepted) if edits is not None and edits.reads_context else None
-        plan.dress = _response_filter(plan.dress, route, edits, context, origin)
+    def _filter(self, plan: Plan, route: Route, filters: Filters, request: RequestHead, accepted: HttpAccepted) -> None:
+        """Run the filters of a route, and complete the plan with their result."""
+        call = Call(accepted, request, self._reactor.now)
+        edits = call.response_edits = route.response_edits if plan.chosen is None else plan.chosen.response_edits
+        if edits is not None and edits.reads_context:
+            call.context = self._context(plan, request, accepted)
+        run_filters(filters, call)
+        assert call.wait is None, "only the filters of a listener can wait"
+        if call.reply is not None:
+            plan.answer = call.reply
+        plan.delay_s, plan.mirrors = call.delay_s, call.mirrors
+        if call.header_hooks or call.body_hooks:
+            add_hooks(plan, call, first=True)
 
     def _context(self, plan: Plan, request: RequestHead, accepted: HttpAccepted) -> EditContext:
         return EditContext(
@@ -237,27 +234,7 @@ class Routing:
 
     def copy(self, exchange: Exchange) -> None:
         """Send a request to the mirrors of its route."""
-        mirrors = exchange.plan.route.mirrors if exchange.plan.route is not None else ()
-        for name in mirror_targets(mirrors, self._rng):
+        for name in exchange.plan.mirrors:
             target = self._find_target(name)
             if target is not None:
                 self._mirrors.start(exchange, target)
-
-
-def _response_filter(
-    outer: ResponseFilter | None, route: Route, edits: Edits | None, context: EditContext | None, origin: bytes | None
-) -> ResponseFilter:
-    def edit_response(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
-        headers = head.headers
-        if edits is not None:
-            if context is not None:
-                context.request = exchange.forwarded
-                context.response_status = head.status
-                context.upstream_host = exchange.endpoint_host
-            headers = edits.apply(headers, context, exchange.forwarded.headers)
-        if origin is not None and route.cors is not None:
-            headers = route.cors.response_headers(headers, origin)
-        head = head.with_headers(headers)
-        return head if outer is None else outer(exchange, head)
-
-    return edit_response

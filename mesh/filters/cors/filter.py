@@ -5,10 +5,14 @@ is echoed, never `*`. A lone `*` among the methods or headers echoes what the pr
 a `*` literally in a request with credentials.
 """
 
+from functools import partial
+
+from mesh.filters.base import Call, HttpFilter
 from mesh.filters.cors import Cors
 from mesh.http.fields import first_value
-from mesh.http.head import Headers, RequestHead
+from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.model.matching import compile_string, joined_value
+from mesh.proxy.replies import Reply
 
 _ALLOW_ORIGIN = b"access-control-allow-origin"
 _EXPOSE = b"access-control-expose-headers"
@@ -81,3 +85,24 @@ class CorsRules:
         if self._expose_all and kept:
             kept.append((_EXPOSE, b",".join(sorted({name for name, _ in kept}))))
         return (*kept, (_ALLOW_ORIGIN, origin), *self._response)
+
+
+class CorsFilter(HttpFilter):
+    """The filter that responds to preflights, and adds a policy's headers to the responses for an allowed origin."""
+
+    def __init__(self, rules: CorsRules) -> None:
+        self._rules = rules
+
+    def on_request(self, call: Call) -> bool:
+        rules = self._rules
+        origin = rules.allowed_origin(call.request)
+        preflight = rules.preflight(call.request, origin)
+        if preflight is not None and call.reply is None:
+            call.reply = Reply(200, b"", "", preflight, "cors_response")
+            return False
+        if origin is not None:
+            call.header_hooks += (partial(self._add_headers, origin),)
+        return True
+
+    def _add_headers(self, origin: bytes, call: Call, head: ResponseHead) -> ResponseHead:
+        return head.with_headers(self._rules.response_headers(head.headers, origin))

@@ -1,8 +1,10 @@
-"""The random decisions of fault injection."""
+"""The filter that injects faults."""
 
 import random
 
+from mesh.filters.base import Call, HttpFilter
 from mesh.filters.faults import Abort, Delay
+from mesh.proxy.replies import FAULT_ABORT_BODY, FAULT_ABORT_DETAILS, Reply
 
 
 def is_drawn(percent: float, rng: random.Random) -> bool:
@@ -18,3 +20,27 @@ def delay_s(delay: Delay | None, rng: random.Random) -> float:
 def abort_status(abort: Abort | None, rng: random.Random) -> int:
     """Return the status with which to abort this request, or 0 to continue. As in Envoy, a delay comes first."""
     return abort.status if abort is not None and is_drawn(abort.percent, rng) else 0
+
+
+def _aborted(status: int) -> Reply:
+    return Reply(status, FAULT_ABORT_BODY, "FI", (), FAULT_ABORT_DETAILS)
+
+
+class FaultFilter(HttpFilter):
+    """The delay and the abort of a route. The response of an abort gets the route's headers."""
+
+    def __init__(self, delay: Delay | None, abort: Abort | None, rng: random.Random) -> None:
+        self._delay = delay
+        self._abort = abort
+        self._rng = rng
+
+    def on_request(self, call: Call) -> bool:
+        if call.reply is None and (status := abort_status(self._abort, self._rng)):
+            call.reply = _aborted(status)
+        call.delay_s = delay_s(self._delay, self._rng)
+        return True
+
+    def explain(self, call: Call) -> bool:
+        if self._abort is not None and self._abort.percent:
+            call.chances += ((_aborted(self._abort.status), self._abort.percent),)
+        return True

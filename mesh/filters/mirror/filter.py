@@ -8,6 +8,7 @@ and Mesh does not.
 
 import random
 
+from mesh.filters.base import Call, HttpFilter
 from mesh.filters.faults.filter import is_drawn
 from mesh.filters.mirror import Mirror
 from mesh.http.head import Headers, RequestHead, ResponseHead
@@ -117,6 +118,18 @@ _LOOK_S = 5.0  # the longest delay in noticing a deadline
 def mirror_targets(mirrors: tuple[Mirror, ...], rng: random.Random) -> tuple[str, ...]:
     """Return the targets that get a copy of this request. Each mirror is sampled independently."""
     return tuple(mirror.target for mirror in mirrors if is_drawn(mirror.percent, rng))
+
+
+class MirrorFilter(HttpFilter):
+    """The filter that chooses the targets of a request's copies. They are sent when the request is forwarded."""
+
+    def __init__(self, mirrors: tuple[Mirror, ...], rng: random.Random) -> None:
+        self._mirrors = mirrors
+        self._rng = rng
+
+    def on_request(self, call: Call) -> bool:
+        call.mirrors = mirror_targets(self._mirrors, self._rng)
+        return True
 
 
 def shadow_authority(authority: bytes) -> bytes:

@@ -1,0 +1,82 @@
+"""The inputs with which `mesh explain` runs the filters of a listener or a route (`mesh.filters.chain`)."""
+
+import time
+from collections.abc import Container, Iterable, Sequence
+from typing import NamedTuple
+
+from agent.jwks.fetch import fetch_keys
+from mesh.authz import Verdict
+from mesh.errors import Unreachable
+from mesh.filters.access import INVALID_JWT, AccessControl, tested_claims
+from mesh.filters.base import Call
+from mesh.filters.chain import explain_filters, listener_filters
+from mesh.http.head import RequestHead
+from mesh.jwt.callers import Callers, Identified
+from mesh.jwt.rules import KeySource, Provider
+from mesh.names import ServiceRef
+from mesh.proxyconfig.listener import AuthorizationConfig
+from mesh.resources.token_providers import with_keys
+
+
+class AnyConnection(NamedTuple):
+    """A connection of which only the caller is known."""
+
+    caller: ServiceRef
+    peer: str = ""
+    server_name: str = ""
+    remote_address: str = ""
+    local_address: str = ""
+    peer_uri_san: str = ""
+
+
+class _Access(AccessControl):
+    """A listener's rules, without a worker's counters."""
+
+    def authenticate(self, request: RequestHead) -> Identified | None:
+        return None if self.jwt is None else self.jwt.identify(request, time.time())
+
+    def authorize(self, call: Call) -> Verdict:
+        is_rejected = call.jwt is not None and call.jwt.refusal is not None
+        return INVALID_JWT if is_rejected else self.policy.verdict(call.connection.caller, call.request)
+
+
+async def filtered(
+    config: AuthorizationConfig,
+    caller: ServiceRef,
+    head: RequestHead,
+    issuers: Sequence[Provider],
+    fetchable: Container[KeySource],
+) -> tuple[Call, list[str]]:
+    """Pass a request through a listener's filters. Also return a message for each key that could not be fetched."""
+    access, call = _Access(http=True), Call(AnyConnection(caller), head, 0.0)
+    access.compile_policy(config)
+    access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, fetchable)
+    explain_filters(listener_filters(access, None), call)
+    return call, failures
+
+
+async def jwt_verifier(
+    head: RequestHead, claims: frozenset[str], issuers: Sequence[Provider], fetchable: Container[KeySource]
+) -> tuple[Callers | None, list[str]]:
+    """Return a verifier with the issuers' keys, or None if the request has no JWT, and the failures to fetch them."""
+    if not Callers(with_keys(issuers, lambda _source: ""), claims).has_tokens(head):
+        return None, []
+    keys, failures = await _fetch_keys(issuers, fetchable)
+    return Callers(with_keys(issuers, lambda source: keys.get(source, "")), claims), failures
+
+
+async def _fetch_keys(
+    issuers: Iterable[Provider], fetchable: Container[KeySource]
+) -> tuple[dict[KeySource, str], list[str]]:
+    """Return the issuers' keys by source, and a message for each source that could not be fetched."""
+    keys: dict[KeySource, str] = {}
+    failures: list[str] = []
+    for source in dict.fromkeys(one.source for one in issuers if one.source is not None):
+        if source not in fetchable:
+            failures.append(f"the keys at {source} are not fetched until the resource is applied")
+            continue
+        try:
+            keys[source] = await fetch_keys(source)
+        except Unreachable as error:
+            failures.append(str(error))
+    return keys, failures

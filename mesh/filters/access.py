@@ -1,0 +1,101 @@
+"""The filters that verify a request's JWTs and authorize it.
+
+TCP listeners, the HTTP API and the analyses use the same rules, so these are in `mesh.jwt` and `mesh.authz`. Their
+Envoy form is in `mesh.envoy.authorization`.
+"""
+
+from abc import ABC, abstractmethod
+from typing import Final
+
+from msgspec.structs import replace
+
+from mesh.authz import Policy, Verdict
+from mesh.authz.rules import claims_in
+from mesh.filters.base import Call, Downstream, HttpFilter
+from mesh.http.head import Origin, RequestHead
+from mesh.jwt.callers import Callers, Identified
+from mesh.proxy.replies import DENIED, Reply, bad_token
+from mesh.proxyconfig.listener import AuthorizationConfig
+
+INVALID_JWT: Final = Verdict(allowed=False, rule="invalid JWT")
+
+
+def with_origin(request: RequestHead, accepted: Downstream) -> RequestHead:
+    """Return the request with its IP addresses. Only a gateway believes X-Forwarded-For: any service could forge it."""
+    if request.origin is not None:
+        return request
+    head = request.copy()
+    head.claims = request.claims
+    head.origin = Origin(accepted.peer, accepted.peer)
+    return head
+
+
+def tested_claims(config: AuthorizationConfig) -> frozenset[str]:
+    """Return the names of the JWT claims that a listener's rules and routes test."""
+    return claims_in(config.rules).union(config.route_claims)
+
+
+class AccessControl(ABC):
+    """A listener's compiled rules and JWT issuers. It denies until it is compiled. Workers count its decisions."""
+
+    def __init__(self, *, http: bool) -> None:
+        self.policy = Policy((), default_allow=False)
+        self.jwt: Callers | None = None  # None if the listener has no JWT issuers
+        self.reads_addresses = False  # the policy needs requests that `with_origin` has prepared
+        self._http = http
+
+    def compile_policy(self, config: AuthorizationConfig) -> None:
+        """Replace the rules."""
+        self.policy = Policy(
+            config.rules,
+            default_allow=config.default_allow,
+            service=config.service,
+            http=self._http,
+            audit=config.audit,
+        )
+
+    @abstractmethod
+    def authenticate(self, request: RequestHead) -> Identified | None:
+        """Verify the JWTs of a request. Return None if the listener has no JWT issuers."""
+
+    @abstractmethod
+    def authorize(self, call: Call) -> Verdict:
+        """Return the policy's verdict, or `INVALID_JWT` if a JWT was rejected."""
+
+    def deny(self, verdict: Verdict, request: RequestHead, jwt: Identified | None) -> tuple[Reply, str]:
+        """Return the response to a denied request, and the reason for the access log."""
+        if jwt is not None and jwt.refusal is not None:
+            return bad_token(jwt.refusal.status, str(jwt.refusal), request), f"denied: {jwt.refusal}"
+        problem = f" ({jwt.problem})" if jwt is not None and jwt.problem else ""
+        return replace(DENIED, details=verdict.details), verdict.text + problem
+
+
+class JwtFilter(HttpFilter):
+    """The filter that attaches a request's verified claims. The next one denies an invalid JWT, and counts that."""
+
+    def __init__(self, access: AccessControl) -> None:
+        self._access = access
+
+    def on_request(self, call: Call) -> bool:
+        jwt = call.jwt = self._access.authenticate(call.request)
+        if jwt is not None:
+            call.forwarded, call.request = jwt.forwarded(call.forwarded), jwt.judged(call.request)
+        return True
+
+
+class AuthorizationFilter(HttpFilter):
+    """The filter that enforces intentions and AuthorizationPolicies."""
+
+    def __init__(self, access: AccessControl) -> None:
+        self._access = access
+
+    def on_request(self, call: Call) -> bool:
+        access = self._access
+        if access.reads_addresses:
+            call.request = with_origin(call.request, call.connection)
+        verdict = call.verdict = access.authorize(call)
+        if verdict.allowed:
+            call.decision = verdict.text
+            return True
+        call.reply, call.decision = access.deny(verdict, call.request, call.jwt)
+        return False

@@ -1,0 +1,109 @@
+"""The interface of an HTTP filter, and the `Call` through which it reads and changes one request."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Protocol
+
+from mesh.authz.verdict import Verdict
+from mesh.filters.headers.edits import EditContext, Edits
+from mesh.http.head import RequestHead, ResponseHead
+from mesh.jwt.callers import Identified
+from mesh.names import ServiceRef
+from mesh.proxy.replies import Reply
+
+
+class Downstream(Protocol):
+    """The connection on which a request arrived. `peer` is an IP address, and the other addresses are `ip:port`."""
+
+    @property
+    def caller(self) -> ServiceRef: ...
+    @property
+    def peer(self) -> str: ...
+    @property
+    def server_name(self) -> str: ...
+    @property
+    def remote_address(self) -> str: ...
+    @property
+    def local_address(self) -> str: ...
+    @property
+    def peer_uri_san(self) -> str: ...
+
+
+class Pending(Protocol):
+    """Work in flight for a request. It is cancelled if the request ends first."""
+
+    def cancel(self) -> None: ...
+
+
+class BodyHook(Protocol):
+    """A function that gets each part of a response's body, and returns the bytes to send in its place."""
+
+    def __call__(self, data: bytes, /, *, ended: bool) -> bytes: ...
+
+
+Resume = Callable[[], None]
+
+
+class Call:
+    """One request on its way through a list of filters.
+
+    `request` is what rules, routes and logs see, and `forwarded` what the target receives. Heads are shared, so a
+    filter replaces them instead of modifying them. The other fields have class defaults, which cost a request nothing.
+    """
+
+    reply: Reply | None = None  # the local response that replaces forwarding
+    decision: str = ""  # the reason for the access log
+    jwt: Identified | None = None
+    verdict: Verdict | None = None
+    wait: Callable[[Resume], Pending] | None = None  # see `HttpFilter.on_request`
+    remaining: "tuple[HttpFilter, ...]" = ()  # the filters after the one that waits
+    # Both run in the reverse order of the filters.
+    header_hooks: "tuple[Callable[[Call, ResponseHead], ResponseHead], ...]" = ()
+    body_hooks: tuple[BodyHook, ...] = ()
+    upstream_host: str = ""  # set before the hooks run
+
+    # Only for the filters of a route.
+    response_edits: Edits | None = None
+    context: EditContext | None = None  # set if the edits have operators
+    delay_s: float = 0.0
+    mirrors: tuple[str, ...] = ()
+
+    # Only for `mesh explain`.
+    notes: tuple[str, ...] = ()
+    chances: tuple[tuple[Reply, float], ...] = ()  # responses that a percentage of such requests gets
+
+    def __init__(self, connection: Downstream, request: RequestHead, now: float) -> None:
+        self.connection = connection
+        self.request = request
+        self.forwarded = request
+        self.now = now
+
+    def response_head(self, head: ResponseHead) -> ResponseHead:
+        """Pass the head of the response through the hooks. A hook that changes the body must unset its length."""
+        for hook in reversed(self.header_hooks):
+            head = hook(self, head)
+        return head
+
+    def response_body(self, data: bytes, *, ended: bool) -> bytes:
+        """Pass a part of the response's body through the hooks."""
+        for hook in reversed(self.body_hooks):
+            data = hook(data, ended=ended)
+        return data
+
+
+class HttpFilter(ABC):
+    """One step of the request path. It exists only where it is configured, and all requests there share it."""
+
+    @abstractmethod
+    def on_request(self, call: Call) -> bool:
+        """Inspect or change a request, and return whether the next filter runs.
+
+        To respond, set `call.reply` and return False. With True, the later filters still see that response. To see the
+        response, add hooks. To wait, a listener's filter sets `call.wait` to a function that starts the work, and
+        returns False. The work calls `Resume` later, never from within that function. The next filter then runs, unless
+        `call.reply` is set.
+        """
+
+    def explain(self, call: Call) -> bool:
+        """Do the same for `mesh explain`. A filter that draws lots or waits reports the possible outcomes instead."""
+        return self.on_request(call)
