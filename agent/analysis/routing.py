@@ -1,7 +1,7 @@
 """A service's effective routes, subsets and policies for display, each with the source that set it."""
 
 from collections.abc import Iterable, Iterator
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 
@@ -29,67 +29,73 @@ from mesh.traffic.tcp_route import TcpRule, tcp_target_names
 class ConfigSource(TypedDict):
     """The resource or config entry that set a value."""
 
-    Kind: str
-    Namespace: str
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Namespace: Annotated[str, "The resource's namespace; empty for a config entry"]
     Name: str
 
 
 class RouteShare(TypedDict):
     """A target's share of a route's traffic."""
 
-    Target: str
-    Port: int
-    Percent: float
+    Target: Annotated[str, "The target: `service` or `subset.service`"]
+    Port: Annotated[int, "The port of the target; 0 for the port that corresponds to the one that was called"]
+    Percent: Annotated[float, "The configured share of the route's traffic"]
 
 
 class EffectiveRoute(TypedDict):
     """A routing rule in effect."""
 
     Name: str
-    Matches: list[str]
-    Action: str
-    Destinations: list[RouteShare]
-    Settings: list[str]
-    Sources: list[ConfigSource]
+    Matches: Annotated[
+        list[str], "The conditions in words, of which one must match; empty if the route matches everything"
+    ]
+    Action: Annotated[str, "The route's action in words"]
+    Destinations: Annotated[
+        list[RouteShare], "The targets that the route forwards to; empty for a redirect or a direct response"
+    ]
+    Settings: Annotated[list[str], "The settings in words; defaults are omitted"]
+    Sources: Annotated[list[ConfigSource], "The resources and config entries that set this; empty for a default"]
 
 
 class EffectiveSubset(TypedDict):
     """A subset of the service's instances."""
 
     Name: str
-    Filter: str
-    OnlyPassing: bool
-    Sources: list[ConfigSource]
+    Filter: Annotated[str, "The filter expression that selects the instances"]
+    OnlyPassing: Annotated[bool, "True if instances with a warning are excluded"]
+    Sources: Annotated[list[ConfigSource], "The resources and config entries that set this; empty for a default"]
 
 
 class EffectivePolicy(TypedDict):
     """The settings that one source specifies for calls to some targets."""
 
-    Targets: list[str]
-    Settings: list[str]
-    Sources: list[ConfigSource]
+    Targets: Annotated[list[str], "The names of the targets"]
+    Settings: Annotated[list[str], "The settings in words; defaults are omitted"]
+    Sources: Annotated[list[ConfigSource], "The resources and config entries that set this; empty for a default"]
 
 
 class EffectivePort(TypedDict):
     """A named port of a service that has several."""
 
     Name: str
-    Numbers: list[int]
-    Protocol: str
+    Numbers: Annotated[list[int], "The port numbers on the instances"]
+    Protocol: Annotated[str, "The protocol of the port"]
 
 
 class Routing(TypedDict):
     """The effective routing configuration of a service."""
 
     Service: str
-    Protocol: str
-    ProtocolSources: list[ConfigSource]
-    CallerNamespaces: list[str]
-    Ports: list[EffectivePort]
-    Routes: list[EffectiveRoute]
-    TcpRoutes: list[EffectiveRoute]
-    Subsets: list[EffectiveSubset]
-    Policies: list[EffectivePolicy]
+    Protocol: Annotated[str, "The protocol of calls to the service"]
+    ProtocolSources: Annotated[list[ConfigSource], "The source of the protocol; empty for the default"]
+    CallerNamespaces: Annotated[list[str], "The namespaces whose callers may have other routes or policies"]
+    Ports: Annotated[list[EffectivePort], "The ports of a service that has several; otherwise empty"]
+    Routes: Annotated[
+        list[EffectiveRoute], "The routes, in the order of evaluation; empty if only TCP and TLS routes apply"
+    ]
+    TcpRoutes: Annotated[list[EffectiveRoute], "The TCP and TLS routes, for the ports whose protocol is not HTTP"]
+    Subsets: Annotated[list[EffectiveSubset], "The subsets of the service"]
+    Policies: Annotated[list[EffectivePolicy], "The settings for calls to the routes' targets"]
 
 
 def routing(

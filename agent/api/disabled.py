@@ -34,6 +34,7 @@ class DisabledApi(Endpoints):
         "GET /v1/internal/ui/metrics-proxy/:path",
         "The metrics proxy is not supported",
         ANYBODY,
+        parameters={"path": "The path on the metrics backend"},
         answer=Never,
         others=(NOT_FOUND,),
     )

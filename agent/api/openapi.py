@@ -9,12 +9,13 @@ import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache, cached_property
 from importlib.resources import files
-from typing import Any, Never, get_args, get_type_hints, is_typeddict
+from pkgutil import resolve_name
+from typing import Any, Never, NotRequired, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.query_descriptions import describe_parameter
+from agent.api.query_descriptions import SHARED_PARAMETERS
 from agent.http.body_types import Schema, describe_body
 from agent.http.permission import ANYBODY
 from agent.http.request import (
@@ -24,6 +25,7 @@ from agent.http.request import (
     Answer,
     ApiRequest,
     ApiResponse,
+    Described,
     Route,
     json_response,
 )
@@ -80,13 +82,12 @@ class OpenApi(Endpoints):
     @cached_property
     def document(self) -> Schema:
         """The OpenAPI document."""
-        answers = {each: tuple(_answers(each)) for each in self._routes}
-        shapes = tuple(dict.fromkeys(one.shape for found in answers.values() for one in found if one.shape is not None))
-        schemas, components = _schemas(shapes)
+        answers = (one for each in self._routes for one in _answers(each))
+        schemas, components = _schemas(tuple(dict.fromkeys(one.shape for one in answers if one.shape is not None)))
         paths: dict[str, Schema] = {}
         for each in sorted(self._routes, key=lambda one: (one.pattern, one.method)):
             path = "/".join(f"{{{part[1:]}}}" if part.startswith(":") else part for part in each.pattern.split("/"))
-            responses = _responses(answers[each], _headers(each), schemas)
+            responses = _responses(tuple(_answers(each)), _headers(each), schemas)
             paths.setdefault(path, {})[each.method.lower()] = _operation(each) | {"responses": responses}
         return {
             "openapi": "3.1.0",
@@ -104,9 +105,10 @@ class OpenApi(Endpoints):
 def _operation(route: Route) -> Schema:
     names = [part[1:] for part in route.pattern.split("/") if part.startswith(":")]
     path = "/".join(part for part in route.pattern.split("/")[2:] if not part.startswith(":"))
-    parameters = [_path_parameter(path, name) for name in names]
+    parameters = [_parameter(name, "path", route.parameters.get(name) or _path_text(path, name)) for name in names]
     everywhere = ("pretty",) if route.pattern.startswith("/v1/agent/") else ("dc", "pretty")
-    parameters += [describe_parameter(name) for name in dict.fromkeys((*route.query, *everywhere))]
+    for name in dict.fromkeys((*route.query, *everywhere)):
+        parameters.append(_parameter(name, "query", route.parameters.get(name) or SHARED_PARAMETERS[name]))
     operation: Schema = {
         "operationId": f"{route.method} {route.pattern}",
         "summary": route.summary,
@@ -120,15 +122,21 @@ def _operation(route: Route) -> Schema:
     return operation
 
 
-def _path_parameter(path: str, name: str) -> Schema:
-    """Return the OpenAPI parameter object for the path parameter `name`.
+def _parameter(name: str, place: str, described: Described) -> Schema:
+    """Return the OpenAPI object for a parameter, whose `place` is `path` or `query`."""
+    schema, text = (_TEXT, described) if isinstance(described, str) else described
+    required = {"required": True} if place == "path" else {}
+    return {"name": name, "in": place, **required, "description": text, "schema": schema}
+
+
+def _path_text(path: str, name: str) -> str:
+    """Return the shared description of the path parameter `name`.
 
     `path` is the route's path after /v1, without its parameters. It is used to look up the description.
     """
     texts, parts = request_descriptions()["_path"], path.split("/")
     keys = (*(f"{'/'.join(parts[:end])} {name}" for end in range(len(parts), 0, -1)), name)
-    text = next((texts[key] for key in keys if key in texts), "")
-    return {"name": name, "in": "path", "required": True, "description": text, "schema": _TEXT}
+    return next((texts[key] for key in keys if key in texts), "")
 
 
 def _body(route: Route, path: str) -> Schema:
@@ -166,10 +174,10 @@ def request_descriptions() -> dict[str, dict[str, str]]:
 
     The descriptions of path parameters are stored under the special object name `_path`.
     """
-    responses, by_owner = field_descriptions(), _tables("request_descriptions.toml")
+    by_owner = _tables("request_descriptions.toml")
     for owner, texts in by_owner.items():
         for name in texts.pop("_like", "").split():
-            by_owner[owner] = responses[name] | by_owner[owner]
+            by_owner[owner] = _declared_descriptions(resolve_name(name)) | by_owner[owner]
     return by_owner
 
 
@@ -239,10 +247,11 @@ def _schemas(shapes: Sequence[object]) -> tuple[Mapping[object, Schema], Schema]
     found, components = msgspec.json.schema_components(
         shapes, schema_hook=lambda kind: {"description": "any JSON"}, ref_template="#/components/schemas/{name}"
     )
-    for kind in _typed_dicts(shapes):  # msgspec sorts fields by name; restore the declared order
-        schema = components[kind.__name__]
-        schema["properties"] = {name: schema["properties"][name] for name in kind.__annotations__}
     by_type = field_descriptions()
+    for kind in _typed_dicts(shapes):
+        by_type[kind.__name__] = _declared_descriptions(kind) | by_type.get(kind.__name__, {})
+        schema = components[kind.__name__]  # msgspec sorts fields by name; restore the declared order
+        schema["properties"] = {name: schema["properties"][name] for name in kind.__annotations__}
     for name, schema in components.items():
         _describe_fields(schema["properties"], by_type["*"] | by_type.get(name, {}))
         if name in by_type["_types"]:
@@ -250,8 +259,15 @@ def _schemas(shapes: Sequence[object]) -> tuple[Mapping[object, Schema], Schema]
     return dict(zip(shapes, found, strict=True)), components
 
 
+def _declared_descriptions(kind: type) -> dict[str, str]:
+    """Return the descriptions of the fields of a TypedDict that are declared as `Annotated[TYPE, "description"]`."""
+    hints = get_type_hints(kind, include_extras=True).items()
+    plain = ((name, get_args(hint)[0] if get_origin(hint) is NotRequired else hint) for name, hint in hints)
+    return {name: text for name, hint in plain for text in getattr(hint, "__metadata__", ()) if isinstance(text, str)}
+
+
 def field_descriptions() -> dict[str, dict[str, str]]:
-    """Return the descriptions of response fields by type name and field name. The type `*` has the defaults."""
+    """Return the descriptions that response types do not declare, by type and field. The type `*` has the defaults."""
     return _tables("field_descriptions.toml")
 
 

@@ -27,6 +27,7 @@ from agent.http.messages import text_response as text_response
 from agent.http.permission import Permission, Precheck
 
 Method = Literal["GET", "PUT", "POST", "DELETE"]
+Described = str | tuple[Mapping[str, object], str]  # a parameter's description, after its schema unless it is a string
 
 READ = ("index", "wait", "stale", "consistent", "max_stale", "cached")  # parameters of every cluster state read
 READ_HEADERS = (  # response headers of every cluster state read
@@ -85,4 +86,8 @@ class Route(msgspec.Struct, frozen=True):
     make_body_file: Callable[[], IO[bytes]] | None = None  # creates the file for a body too large for memory
     admit: Callable[[ApiRequest], None] | None = None  # may raise a MeshError before the body is read
     permission: Permission | None = None  # every route of the HTTP API has one; probes and the web UI's files do not
+    parameters: Mapping[str, Described] = {}  # for the OpenAPI document: its own path and query parameters
     precheck: Precheck | None = None  # for a route with a body whose permission the handler or the servers check
+
+    def __hash__(self) -> int:
+        return hash((self.method, self.pattern))

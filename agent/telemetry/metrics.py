@@ -10,7 +10,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from agent.telemetry.names import MetricNames
 from mesh.errors import MeshError
@@ -31,33 +31,33 @@ _QUANTILES = (0.5, 0.9, 0.99)
 class MetricRow(TypedDict):
     """One entry of `Counters` or `Samples` in /v1/agent/metrics: a metric's statistics over a 10 s interval."""
 
-    Name: str
-    Count: int
-    Rate: float
-    Sum: float
-    Min: float
-    Max: float
-    Mean: float
-    Stddev: float
-    Labels: dict[str, str]
+    Name: Annotated[str, "The metric name"]
+    Count: Annotated[int, "The number of recorded values"]
+    Rate: Annotated[float, "The sum per second"]
+    Sum: Annotated[float, "The sum of the values"]
+    Min: Annotated[float, "The smallest value"]
+    Max: Annotated[float, "The largest value"]
+    Mean: Annotated[float, "The mean of the values"]
+    Stddev: Annotated[float, "The standard deviation of the values"]
+    Labels: Annotated[dict[str, str], "The metric labels"]
 
 
 class Gauge(TypedDict):
     """The current value of a gauge."""
 
-    Name: str
-    Value: float
-    Labels: dict[str, str]
+    Name: Annotated[str, "The metric name"]
+    Value: Annotated[float, "The current value"]
+    Labels: Annotated[dict[str, str], "The metric labels"]
 
 
 class MetricsForm(TypedDict):
     """The response body of /v1/agent/metrics: the metrics of one 10 s interval, in Consul's JSON format."""
 
-    Timestamp: str
-    Gauges: list[Gauge]
-    Points: list[str]
-    Counters: list[MetricRow]
-    Samples: list[MetricRow]
+    Timestamp: Annotated[str, "The time of the interval"]
+    Gauges: Annotated[list[Gauge], "The current values of the gauges"]
+    Points: Annotated[list[str], "Always empty"]
+    Counters: Annotated[list[MetricRow], "The statistics of each counter"]
+    Samples: Annotated[list[MetricRow], "The statistics of each timer or other sampled value"]
 
 
 class _Aggregate:

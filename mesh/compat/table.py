@@ -270,6 +270,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "admission": "agent.analysis.released:admission",
         "verified": "agent.analysis.released:verified",
     },
+    "agent.migrate.source": {"CONNECT_DISABLED": "agent.parsing.error_texts:CONNECT_DISABLED"},
     "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
     "agent.analysis.explanation": {
         "Asked": "agent.analysis.explanation:ExplainedRequest",
@@ -280,6 +281,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "summaries": "mesh.model.summary:summaries",
     },
     "agent.api.local.proxy": {"END_TIMEOUT_S": "agent.api.observability.tap:END_TIMEOUT_S"},
+    "agent.api.middleware.early_denial": {"GATES": "agent.api.released:GATES"},
+    "agent.api.middleware.permissions": {
+        "ANYBODY": "agent.http.permission:ANYBODY",
+        "PERMISSIONS": "agent.api.released:PERMISSIONS",
+        "Where": "agent.http.permission:Where",
+        "Without": "agent.http.permission:Without",
+    },
+    "agent.api.query_descriptions": {"describe_parameter": "agent.api.released:describe_parameter"},
     "agent.backends": {},
     "agent.backends.server": {
         "ELSEWHERE_S": "agent.state.backends.server:ELSEWHERE_S",

@@ -15,6 +15,7 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis import GenerationMode
 
+from agent.api.common import answers
 from agent.api.openapi import field_descriptions, request_descriptions
 from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
@@ -118,14 +119,16 @@ def quiet(agent) -> Iterator[None]:
 
 
 def test_every_field_of_a_response_has_a_description(document):
-    """Add missing ones to agent/api/field_descriptions.toml."""
+    """Declare missing ones as `Annotated[TYPE, "description"]`. A note on the format alone does not count."""
     by_type, schemas = field_descriptions(), document["components"]["schemas"]
     assert by_type.keys() - schemas.keys() == {"*", "_types"}
+    formats = (answers.Nanoseconds, answers.Duration, answers.Time, answers.Base64, answers.Pem)
+    notes = {"", "any JSON", *(one.__metadata__[0].description for one in formats)}
     missing = [
         f"{name}.{field}"
         for name, schema in schemas.items()
         for field, member in schema["properties"].items()
-        if field not in by_type["*"] | by_type.get(name, {}) or not member["description"]
+        if member.get("description", "") in notes
     ]
     assert missing == []
 
@@ -154,7 +157,7 @@ def test_every_field_of_a_request_has_a_description(operations):
 
 
 def test_every_parameter_has_a_description(operations):
-    """Add missing path parameters to the table `_path` of agent/api/request_descriptions.toml."""
+    """Add missing ones to the route's `parameters`."""
     parameters = [(one.path, parameter) for one in operations for parameter in one.details["parameters"]]
     assert [(path, parameter["name"]) for path, parameter in parameters if not parameter["description"]] == []
 

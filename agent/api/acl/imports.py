@@ -1,13 +1,14 @@
 """/v1/import/acl: stores ACL objects from another cluster in batches, with their IDs and secrets."""
 
 from collections.abc import Callable, Sequence
-from typing import Final, Literal, TypedDict
+from typing import Annotated, Final, Literal, TypedDict
 
 import trio
 from msgspec.structs import replace
 
 from agent.api.acl.family import AclFamily
 from agent.api.common.endpoints import route
+from agent.api.query_descriptions import FLAG
 from agent.definitions.acl_import import BATCH_FIELDS, Known, read_imported
 from agent.http.permission import by_agent
 from agent.http.request import ApiRequest, ApiResponse, json_response
@@ -43,8 +44,8 @@ Outcome = Literal["created", "updated", "unchanged", "conflict", "skipped", "rej
 class ImportResult(TypedDict):
     """The result of importing one object."""
 
-    Outcome: Outcome
-    Reason: str
+    Outcome: Annotated[Outcome, "The effect on the object; in a `conflict`, a different stored object was kept"]
+    Reason: Annotated[str, "The reason why the object was skipped or rejected"]
 
 
 class AclImportApi(AclFamily):
@@ -68,6 +69,7 @@ class AclImportApi(AclFamily):
         by_agent("acl", "write"),
         body_bytes_max=_BODY_BYTES_MAX,
         query=("dry-run", "overwrite"),
+        parameters={"overwrite": (FLAG, "Replace stored objects that differ, instead of reporting a conflict")},
         body=tuple(BATCH_FIELDS),
         answer=list[ImportResult],
     )

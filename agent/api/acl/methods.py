@@ -1,6 +1,6 @@
 """/v1/acl/auth-method and /v1/acl/binding-rule: how logins are verified, and which permissions they grant."""
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields, only
 from agent.api.common import answers
@@ -21,11 +21,13 @@ class AuthMethodEntry(TypedDict):
     """An auth method, without its configuration."""
 
     Name: str
-    Type: str
-    DisplayName: NotRequired[str]
+    Type: Annotated[str, "The type of the auth method"]
+    DisplayName: NotRequired[Annotated[str, "The name to show in user interfaces"]]
     Description: str
-    MaxTokenTTL: NotRequired[answers.Duration]
-    TokenLocality: NotRequired[Literal["", "local", "global"]]
+    MaxTokenTTL: NotRequired[Annotated[answers.Duration, "The lifetime of the tokens that logins create"]]
+    TokenLocality: NotRequired[
+        Annotated[Literal["", "local", "global"], "The scope of the tokens that logins create; empty means `local`"]
+    ]
     CreateIndex: int
     ModifyIndex: int
 
@@ -33,7 +35,7 @@ class AuthMethodEntry(TypedDict):
 class AuthMethod(AuthMethodEntry):
     """An auth method."""
 
-    Config: dict[str, object]
+    Config: Annotated[dict[str, object], "The settings for this type of auth method"]
 
 
 class BindingRule(TypedDict):
@@ -41,11 +43,11 @@ class BindingRule(TypedDict):
 
     ID: str
     Description: str
-    AuthMethod: str
-    Selector: str
-    BindType: str
-    BindName: str
-    BindVars: NotRequired[dict[str, str]]
+    AuthMethod: Annotated[str, "The auth method that the rule belongs to"]
+    Selector: Annotated[str, "A filter expression on the verified identity; empty matches every login"]
+    BindType: Annotated[str, "The kind of grant, such as `service` or `role`"]
+    BindName: Annotated[str, "The name to grant, which may contain variables"]
+    BindVars: NotRequired[Annotated[dict[str, str], "The variables of a templated policy"]]
     CreateIndex: int
     ModifyIndex: int
 

@@ -1,6 +1,6 @@
 """/v1/acl/mode: the cluster's ACL mode. Consul has no such endpoint; it sets this in the servers' configuration."""
 
-from typing import TypedDict, cast, get_args
+from typing import Annotated, TypedDict, cast, get_args
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
@@ -16,8 +16,8 @@ from mesh.model.query import GetAclMode
 class ClusterMode(TypedDict):
     """The cluster's ACL mode and default policy."""
 
-    Mode: Mode
-    DefaultPolicy: Default
+    Mode: Annotated[Mode, "The ACL mode"]
+    DefaultPolicy: Annotated[Default, "The decision for requests that no rule matches"]
 
 
 class AclModeApi(StateFamily):

@@ -1,7 +1,7 @@
 """/v1/acl/policy, /v1/acl/role and /v1/acl/templated-policy: the permissions that can be attached to tokens."""
 
 import hashlib
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from msgspec.structs import replace
 
@@ -25,9 +25,9 @@ _NAME_SCHEMA = '{"type":"object","properties":{"name":{"type":"string","minLengt
 class TemplateEntry(TypedDict):
     """A policy template: its rules, and the JSON schema of its variables."""
 
-    TemplateName: str
-    Schema: str
-    Template: str
+    TemplateName: Annotated[str, "The name of the template"]
+    Schema: Annotated[str, "The JSON schema of the variables"]
+    Template: Annotated[str, "The rules, with placeholders"]
     Description: str
 
 
@@ -60,6 +60,7 @@ class PoliciesApi(AclFamily):
         "Read a policy by name",
         by_servers("acl", "read"),
         query=FRESH,
+        parameters={"name": "The policy name"},
         answer=Policy,
         others=(NOT_FOUND,),
     )
@@ -122,6 +123,7 @@ class PoliciesApi(AclFamily):
         "Read a role by name",
         by_servers("acl", "read"),
         query=FRESH,
+        parameters={"name": "The role name"},
         answer=Role,
         others=(NOT_FOUND,),
     )

@@ -1,7 +1,7 @@
 """/v1/acl/replication: the status of ACL replication from the primary datacenter."""
 
 from collections.abc import Awaitable, Callable
-from typing import Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from agent.api.acl.family import AclFamily
 from agent.api.common.endpoints import route
@@ -17,16 +17,16 @@ from mesh.model.acl import Mode
 class Replication(TypedDict):
     """The status of ACL replication. Indexes are the source datacenter's. The time 0001-01-01 means never."""
 
-    Enabled: bool
-    Running: bool
-    SourceDatacenter: str
-    ReplicationType: Literal["", "tokens"]
-    ReplicatedIndex: int
-    ReplicatedRoleIndex: int
-    ReplicatedTokenIndex: int
-    LastSuccess: str
-    LastError: str
-    LastErrorMessage: str
+    Enabled: Annotated[bool, "True if this datacenter replicates ACLs"]
+    Running: Annotated[bool, "The same as `Enabled`"]
+    SourceDatacenter: Annotated[str, "The datacenter that ACLs are replicated from"]
+    ReplicationType: Annotated[Literal["", "tokens"], "`tokens`, or empty without replication"]
+    ReplicatedIndex: Annotated[int, "The source index up to which ACLs are replicated"]
+    ReplicatedRoleIndex: Annotated[int, "The same as `ReplicatedIndex`"]
+    ReplicatedTokenIndex: Annotated[int, "The same as `ReplicatedIndex`"]
+    LastSuccess: Annotated[str, "The time of the last successful replication"]
+    LastError: Annotated[str, "The time of the last failure"]
+    LastErrorMessage: Annotated[str, "The message of the last failure"]
 
 
 class ReplicationApi(AclFamily):

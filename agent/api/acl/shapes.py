@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
@@ -25,7 +25,7 @@ class ServiceIdentity(TypedDict):
     """A service identity, which grants the permissions that a service and its sidecar need."""
 
     ServiceName: str
-    Datacenters: NotRequired[list[str]]
+    Datacenters: NotRequired[Annotated[list[str], "The datacenters in which it applies; empty means all"]]
 
 
 class NodeIdentity(TypedDict):
@@ -38,24 +38,24 @@ class NodeIdentity(TypedDict):
 class TemplateVariables(TypedDict):
     """The variables of a templated policy."""
 
-    name: str
+    name: Annotated[str, "The name to insert into the template"]
 
 
 class TemplatedPolicy(TypedDict):
     """A built-in policy template with its variables."""
 
-    TemplateName: str
-    TemplateVariables: NotRequired[TemplateVariables]
-    Datacenters: NotRequired[list[str]]
+    TemplateName: Annotated[str, "The name of the template"]
+    TemplateVariables: NotRequired[Annotated[TemplateVariables, "The values of the template's variables"]]
+    Datacenters: NotRequired[Annotated[list[str], "The datacenters in which it applies; empty means all"]]
 
 
 class Granted(TypedDict):
     """The policies and identities attached to a token or role."""
 
-    Policies: NotRequired[list[Link]]
-    ServiceIdentities: NotRequired[list[ServiceIdentity]]
-    NodeIdentities: NotRequired[list[NodeIdentity]]
-    TemplatedPolicies: NotRequired[list[TemplatedPolicy]]
+    Policies: NotRequired[Annotated[list[Link], "The attached policies"]]
+    ServiceIdentities: NotRequired[Annotated[list[ServiceIdentity], "The attached service identities"]]
+    NodeIdentities: NotRequired[Annotated[list[NodeIdentity], "The attached node identities"]]
+    TemplatedPolicies: NotRequired[Annotated[list[TemplatedPolicy], "The attached templated policies"]]
 
 
 class Indexes(TypedDict):
@@ -69,20 +69,20 @@ class Indexes(TypedDict):
 class Token(Granted, Indexes):
     """An ACL token. Callers with only `acl:read` see `<hidden>` instead of the secret."""
 
-    AccessorID: str
-    SecretID: str
+    AccessorID: Annotated[str, "The token's public ID"]
+    SecretID: Annotated[str, "The secret to send with requests"]
     Description: str
-    Roles: NotRequired[list[Link]]
-    Local: bool
-    AuthMethod: NotRequired[str]
+    Roles: NotRequired[Annotated[list[Link], "The attached roles"]]
+    Local: Annotated[bool, "True if the token is valid only in this datacenter"]
+    AuthMethod: NotRequired[Annotated[str, "The auth method that created the token"]]
     ExpirationTime: NotRequired[answers.Time]
-    CreateTime: answers.Time
+    CreateTime: Annotated[answers.Time, "The creation time"]
 
 
 class FirstToken(Token):
     """The bootstrap token. `ID` repeats the secret for older clients."""
 
-    ID: str
+    ID: Annotated[str, "The same as `SecretID`, for older clients"]
 
 
 class PolicyEntry(Indexes):
@@ -91,7 +91,7 @@ class PolicyEntry(Indexes):
     ID: str
     Name: str
     Description: str
-    Datacenters: list[str] | None
+    Datacenters: Annotated[list[str] | None, "The datacenters in which it applies; empty means all"]
 
 
 class Policy(Indexes):
@@ -100,8 +100,8 @@ class Policy(Indexes):
     ID: str
     Name: str
     Description: str
-    Rules: str
-    Datacenters: NotRequired[list[str]]
+    Rules: Annotated[str, "The rules, in HCL or JSON"]
+    Datacenters: NotRequired[Annotated[list[str], "The datacenters in which it applies; empty means all"]]
 
 
 class Role(Granted, Indexes):
@@ -115,11 +115,11 @@ class Role(Granted, Indexes):
 class ExpandedToken(Token):
     """An ACL token with the policies and roles that determine its permissions."""
 
-    ExpandedPolicies: list[Policy]
-    ExpandedRoles: list[Role]
-    AgentACLDefaultPolicy: str
-    AgentACLDownPolicy: str
-    ResolvedByAgent: str
+    ExpandedPolicies: Annotated[list[Policy], "All policies of the token and its roles"]
+    ExpandedRoles: Annotated[list[Role], "The token's roles in full"]
+    AgentACLDefaultPolicy: Annotated[str, "The default ACL policy"]
+    AgentACLDownPolicy: Annotated[str, "The agent's `acl.down_policy`"]
+    ResolvedByAgent: Annotated[str, "The agent that served the request"]
 
 
 Names = Mapping[str, str]

@@ -9,6 +9,7 @@ from agent.api.acl.family import FRESH, AclFamily, body_fields
 from agent.api.acl.shapes import ExpandedToken, FirstToken, Token, policy_shape, role_shape, token_shape
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, ready
+from agent.api.query_descriptions import FLAG
 from agent.config.acl import Acl
 from agent.definitions.acl_token import TOKEN_FIELDS, Links, read_changed_token, read_new_token
 from agent.http.permission import ANYBODY, by_agent, by_servers
@@ -75,6 +76,7 @@ class TokensApi(AclFamily):
         "List tokens, optionally filtered by one policy, role, auth method or service",
         by_servers("acl", "read"),
         query=(*FRESH, "policy", "role", "authmethod", "servicename"),
+        parameters={"role": "Filter by role ID", "servicename": "Filter by service identity"},
         answer=list[Token],
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
@@ -91,6 +93,7 @@ class TokensApi(AclFamily):
         "Read a token by accessor ID",
         by_servers("acl", "read"),
         query=(*FRESH, "expanded"),
+        parameters={"expanded": (FLAG, "Include the token's policies and roles")},
         answer=Token,
         others=(Answer(200, ExpandedToken),),
     )

@@ -1,10 +1,11 @@
 """/v1/acl/usage: the permissions that callers used in ACL mode `warn`. Consul has no such endpoint."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.traffic_calls import EdgesGathered
@@ -22,14 +23,14 @@ SINCE_S = 900.0  # the time window for service-to-service calls
 class Use(TypedDict):
     """A permission that a token used, and how often."""
 
-    AccessorID: str
-    Resource: Resource
-    Access: Access
-    Name: str
-    IsPrefix: bool
-    Denied: bool
-    Refused: bool
-    Count: int
+    AccessorID: Annotated[str, "The accessor ID of the token"]
+    Resource: Annotated[Resource, "The ACL resource"]
+    Access: Annotated[Access, "The access level"]
+    Name: Annotated[str, "The name of the object"]
+    IsPrefix: Annotated[bool, "True if the access covered every name with the prefix `Name`"]
+    Denied: Annotated[bool, "True if ACL mode `deny` would deny the access"]
+    Refused: Annotated[bool, "The older name of `Denied`"]
+    Count: Annotated[int, "The number of occurrences"]
 
 
 class ServiceCall(TypedDict):
@@ -37,14 +38,14 @@ class ServiceCall(TypedDict):
 
     Source: str
     Destination: str
-    Count: int
+    Count: Annotated[int, "The number of occurrences"]
 
 
 class AclUsage(TypedDict):
     """The permissions used by each token, and the service calls that the default policy decides."""
 
-    Uses: list[Use]
-    CallsWithoutIntention: list[ServiceCall]
+    Uses: Annotated[list[Use], "The permissions that were used"]
+    CallsWithoutIntention: Annotated[list[ServiceCall], "The recent service calls that no intention matches"]
 
 
 class AclUsageApi(StateFamily):
@@ -72,6 +73,10 @@ class AclUsageApi(StateFamily):
         "List the permissions that each token used in ACL mode `warn`",
         by_servers("acl", "read"),
         query=("accessor", "refused"),
+        parameters={
+            "accessor": "Filter by token accessor ID",
+            "refused": (FLAG, "List only the uses that ACL mode `deny` would deny"),
+        },
         answer=AclUsage,
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:

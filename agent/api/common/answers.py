@@ -41,14 +41,14 @@ class Created(TypedDict):
 class Locality(TypedDict):
     """The region and zone of a node or service instance."""
 
-    Region: NotRequired[str]
-    Zone: NotRequired[str]
+    Region: NotRequired[Annotated[str, "The region name"]]
+    Zone: NotRequired[Annotated[str, "The zone name"]]
 
 
 class Node(TypedDict):
     """A node in the catalog."""
 
-    ID: str
+    ID: Annotated[str, "The node ID"]
     Node: str
     Address: str
     Datacenter: str
@@ -63,8 +63,8 @@ class Node(TypedDict):
 class Weights(TypedDict):
     """The weights of an instance in DNS responses and load balancing, by health status."""
 
-    Passing: int
-    Warning: int
+    Passing: Annotated[int, "The weight while the instance is passing"]
+    Warning: Annotated[int, "The weight while the instance has a warning"]
 
 
 class ServiceAddress(TypedDict):
@@ -79,103 +79,109 @@ class ServicePort(TypedDict):
 
     Name: str
     Port: int
-    Default: NotRequired[bool]
-    Protocol: NotRequired[str]
-    ServicePort: NotRequired[int]
+    Default: NotRequired[Annotated[bool, "True for the default port"]]
+    Protocol: NotRequired[Annotated[str, "The port's protocol, if its registration sets one"]]
+    ServicePort: NotRequired[
+        Annotated[int, "The port that callers dial, such as a Kubernetes Service's. Without it they dial `Port`."]
+    ]
 
 
 class MeshGateway(TypedDict):
     """The mesh gateway setting for traffic to other datacenters."""
 
-    Mode: NotRequired[str]
+    Mode: NotRequired[Annotated[str, "`none`, `local` or `remote`; if omitted, the default applies"]]
 
 
 class TransparentProxy(TypedDict):
     """The settings of transparent proxy mode."""
 
-    OutboundListenerPort: NotRequired[int]
-    DialedDirectly: NotRequired[bool]
+    OutboundListenerPort: NotRequired[Annotated[int, "The port to which outbound traffic is redirected"]]
+    DialedDirectly: NotRequired[Annotated[bool, "True if callers may dial an instance's own address"]]
 
 
 class Upstream(TypedDict):
     """A service that an application calls through its sidecar."""
 
-    DestinationType: NotRequired[str]
-    DestinationName: str
-    DestinationPort: NotRequired[str]
-    DestinationPeer: NotRequired[str]
+    DestinationType: NotRequired[Annotated[str, "`service` or `prepared_query`"]]
+    DestinationName: Annotated[str, "The name of the upstream service or prepared query"]
+    DestinationPort: NotRequired[Annotated[str, "The name of the upstream service's port"]]
+    DestinationPeer: NotRequired[Annotated[str, "The peer that exports the upstream service"]]
     Datacenter: str
-    LocalBindAddress: NotRequired[str]
-    LocalBindPort: NotRequired[int]
-    LocalBindSocketPath: NotRequired[str]
-    Config: NotRequired[dict[str, object]]
+    LocalBindAddress: NotRequired[Annotated[str, "The address on which the proxy listens for this upstream"]]
+    LocalBindPort: NotRequired[Annotated[int, "The port on which the proxy listens for this upstream"]]
+    LocalBindSocketPath: NotRequired[Annotated[str, "The unix socket on which the proxy listens for this upstream"]]
+    Config: NotRequired[Annotated[dict[str, object], "Free-form proxy settings"]]
     MeshGateway: MeshGateway
 
 
 class ExposedPath(TypedDict):
     """An HTTP path that a sidecar exposes without mTLS."""
 
-    ListenerPort: NotRequired[int]
+    ListenerPort: NotRequired[Annotated[int, "The port on which the proxy exposes the path"]]
     Path: NotRequired[str]
-    LocalPathPort: NotRequired[int]
+    LocalPathPort: NotRequired[Annotated[int, "The application's port for the path"]]
     Protocol: NotRequired[str]
-    ParsedFromCheck: bool
+    ParsedFromCheck: Annotated[bool, "Always false"]
 
 
 class Expose(TypedDict):
     """The paths and health checks that a sidecar exposes without mTLS."""
 
-    Checks: NotRequired[bool]
-    Paths: NotRequired[list[ExposedPath]]
+    Checks: NotRequired[Annotated[bool, "True if the paths of the service's health checks are exposed"]]
+    Paths: NotRequired[Annotated[list[ExposedPath], "The explicitly exposed paths"]]
 
 
 class Proxy(TypedDict):
     """The proxy configuration of a service instance."""
 
-    DestinationServiceName: NotRequired[str]
-    DestinationServiceID: NotRequired[str]
-    LocalServiceAddress: NotRequired[str]
-    LocalServicePort: NotRequired[int]
-    LocalServicePorts: NotRequired[list[ServicePort]]
-    LocalServiceSocketPath: NotRequired[str]
-    Mode: str
-    TransparentProxy: NotRequired[TransparentProxy]
-    Config: NotRequired[dict[str, object]]
-    Upstreams: NotRequired[list[Upstream]]
+    DestinationServiceName: NotRequired[Annotated[str, "The service that the proxy represents"]]
+    DestinationServiceID: NotRequired[Annotated[str, "The instance that the sidecar belongs to"]]
+    LocalServiceAddress: NotRequired[Annotated[str, "The address of the local application"]]
+    LocalServicePort: NotRequired[Annotated[int, "The port of the local application"]]
+    LocalServicePorts: NotRequired[
+        Annotated[list[ServicePort], "The named ports of the local application that the sidecar serves"]
+    ]
+    LocalServiceSocketPath: NotRequired[Annotated[str, "The unix socket of the local application"]]
+    Mode: Annotated[str, "`transparent`, `direct`, or empty for the default"]
+    TransparentProxy: NotRequired[Annotated[TransparentProxy, "The settings of transparent mode"]]
+    Config: NotRequired[Annotated[dict[str, object], "Free-form proxy settings"]]
+    Upstreams: NotRequired[Annotated[list[Upstream], "The services that the application calls through the proxy"]]
     MeshGateway: MeshGateway
-    Expose: Expose
+    Expose: Annotated[Expose, "The paths that are exposed without mTLS"]
 
 
 class Connect(TypedDict):
     """The service mesh settings of an instance."""
 
-    Native: NotRequired[bool]
+    Native: NotRequired[Annotated[bool, "True if the application handles mTLS itself, without a sidecar"]]
 
 
 class CatalogService(TypedDict):
     """A service instance with its node. The indexes are those of the service."""
 
-    ID: str
+    ID: Annotated[str, "The node ID"]
     Node: str
-    Address: str
+    Address: Annotated[str, "The node's address"]
     Datacenter: str
     TaggedAddresses: dict[str, str]
-    NodeMeta: dict[str, str]
-    ServiceKind: str
-    ServiceID: str
+    NodeMeta: Annotated[dict[str, str], "The node metadata"]
+    ServiceKind: Annotated[str, "The service kind, such as `connect-proxy`; empty for an ordinary service"]
+    ServiceID: Annotated[str, "The instance ID, unique on its node"]
     ServiceName: str
-    ServiceTags: list[str]
-    ServiceAddress: str
-    ServiceTaggedAddresses: NotRequired[dict[str, ServiceAddress]]
-    ServiceWeights: Weights
-    ServiceMeta: dict[str, str]
-    ServicePort: int
-    ServicePorts: NotRequired[list[ServicePort]]
-    ServiceSocketPath: str
-    ServiceEnableTagOverride: bool
-    ServiceLocality: Locality | None
-    ServiceProxy: Proxy
-    ServiceConnect: Connect
+    ServiceTags: Annotated[list[str], "The service tags"]
+    ServiceAddress: Annotated[str, "The instance's address; if empty, use `Address`"]
+    ServiceTaggedAddresses: NotRequired[
+        Annotated[dict[str, ServiceAddress], "Additional addresses of the instance, by tag"]
+    ]
+    ServiceWeights: Annotated[Weights, "The load balancing weights"]
+    ServiceMeta: Annotated[dict[str, str], "The service metadata"]
+    ServicePort: Annotated[int, "The instance's port"]
+    ServicePorts: NotRequired[Annotated[list[ServicePort], "The named ports of a multi-port service"]]
+    ServiceSocketPath: Annotated[str, "The unix socket that the instance listens on"]
+    ServiceEnableTagOverride: Annotated[bool, "True if tags changed in the catalog take precedence over the agent's"]
+    ServiceLocality: Annotated[Locality | None, "The instance's region and zone"]
+    ServiceProxy: Annotated[Proxy, "The proxy configuration"]
+    ServiceConnect: Annotated[Connect, "The service mesh settings"]
     PeerName: NotRequired[str]
     CreateIndex: int
     ModifyIndex: int
@@ -185,19 +191,19 @@ class NodeService(TypedDict):
     """A service instance, without its node."""
 
     Kind: NotRequired[str]
-    ID: str
+    ID: Annotated[str, "The instance ID, unique on its node"]
     Service: str
     Tags: list[str]
-    Address: str
+    Address: Annotated[str, "The instance's address; if empty, use the node's address"]
     TaggedAddresses: NotRequired[dict[str, ServiceAddress]]
     Meta: dict[str, str]
     Port: NotRequired[int]
-    Ports: NotRequired[list[ServicePort]]
-    SocketPath: NotRequired[str]
-    Weights: Weights
-    EnableTagOverride: bool
-    Proxy: Proxy
-    Connect: Connect
+    Ports: NotRequired[Annotated[list[ServicePort], "The named ports of a multi-port service"]]
+    SocketPath: NotRequired[Annotated[str, "The unix socket that the instance listens on"]]
+    Weights: Annotated[Weights, "The load balancing weights"]
+    EnableTagOverride: Annotated[bool, "True if tags changed in the catalog take precedence over the agent's"]
+    Proxy: Annotated[Proxy, "The proxy configuration"]
+    Connect: Annotated[Connect, "The service mesh settings"]
     PeerName: str
     Locality: NotRequired[Locality]
     CreateIndex: int
@@ -207,48 +213,50 @@ class NodeService(TypedDict):
 class CheckDefinition(TypedDict):
     """The definition of a check that was registered through the catalog."""
 
-    HTTP: NotRequired[str]
-    Header: NotRequired[dict[str, list[str]]]
+    HTTP: NotRequired[Annotated[str, "The URL of an HTTP check"]]
+    Header: NotRequired[Annotated[dict[str, list[str]], "The request headers of an HTTP check"]]
     Method: NotRequired[str]
-    Body: NotRequired[str]
-    DisableRedirects: NotRequired[bool]
-    TLSServerName: NotRequired[str]
-    TLSSkipVerify: NotRequired[bool]
-    TCP: NotRequired[str]
-    TCPUseTLS: NotRequired[bool]
-    UDP: NotRequired[str]
-    GRPC: NotRequired[str]
-    GRPCUseTLS: NotRequired[bool]
-    H2PING: NotRequired[str]
-    H2PingUseTLS: NotRequired[bool]
-    OSService: NotRequired[str]
-    AliasNode: NotRequired[str]
-    AliasService: NotRequired[str]
-    TTL: NotRequired[Duration]
-    Interval: NotRequired[Duration]
-    Timeout: NotRequired[Duration]
-    DeregisterCriticalServiceAfter: NotRequired[Duration]
-    SessionName: NotRequired[str]
+    Body: NotRequired[Annotated[str, "The request body of an HTTP check"]]
+    DisableRedirects: NotRequired[Annotated[bool, "True if an HTTP check does not follow redirects"]]
+    TLSServerName: NotRequired[Annotated[str, "The server name for SNI and certificate verification"]]
+    TLSSkipVerify: NotRequired[Annotated[bool, "True if the certificate is not verified"]]
+    TCP: NotRequired[Annotated[str, "The address of a TCP check"]]
+    TCPUseTLS: NotRequired[Annotated[bool, "True if a TCP check uses TLS"]]
+    UDP: NotRequired[Annotated[str, "The address of a UDP check"]]
+    GRPC: NotRequired[Annotated[str, "The address of a gRPC health check"]]
+    GRPCUseTLS: NotRequired[Annotated[bool, "True if a gRPC check uses TLS"]]
+    H2PING: NotRequired[Annotated[str, "The address of an HTTP/2 ping check"]]
+    H2PingUseTLS: NotRequired[Annotated[bool, "True if an HTTP/2 ping check uses TLS"]]
+    OSService: NotRequired[Annotated[str, "The operating system service to check"]]
+    AliasNode: NotRequired[Annotated[str, "The node whose health an alias check mirrors"]]
+    AliasService: NotRequired[Annotated[str, "The instance whose health an alias check mirrors"]]
+    TTL: NotRequired[Annotated[Duration, "The time within which a TTL check must be updated"]]
+    Interval: NotRequired[Annotated[Duration, "The time between runs"]]
+    Timeout: NotRequired[Annotated[Duration, "The timeout of one run"]]
+    DeregisterCriticalServiceAfter: NotRequired[
+        Annotated[Duration, "The time in the critical state after which the service is deregistered"]
+    ]
+    SessionName: NotRequired[Annotated[str, "The session name of a session check"]]
 
 
 class HealthCheck(TypedDict):
     """A health check and its latest result."""
 
     Node: str
-    CheckID: str
+    CheckID: Annotated[str, "The check ID, unique on its node"]
     Name: str
-    Status: CheckStatus
-    Notes: str
-    Output: str
-    ServiceID: str
+    Status: Annotated[CheckStatus, "The current status"]
+    Notes: Annotated[str, "Free-form notes from the registration"]
+    Output: Annotated[str, "The output of the latest run"]
+    ServiceID: Annotated[str, "The ID of the checked instance; empty for a node check"]
     ServiceName: str
-    ServiceTags: list[str]
-    Type: str
-    Interval: str
-    Timeout: str
-    ExposedPort: int
+    ServiceTags: Annotated[list[str], "The tags of the checked instance"]
+    Type: Annotated[str, "The check type, such as `http` or `ttl`"]
+    Interval: Annotated[str, "The time between runs"]
+    Timeout: Annotated[str, "The timeout of one run"]
+    ExposedPort: Annotated[int, "The port on which a sidecar exposes the check, or 0"]
     PeerName: NotRequired[str]
-    Definition: CheckDefinition
+    Definition: Annotated[CheckDefinition, "The definition, if the check was registered through the catalog"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -256,49 +264,49 @@ class HealthCheck(TypedDict):
 class ServiceEntry(TypedDict):
     """A service instance with its node, and the checks of both."""
 
-    Node: Node
-    Service: NodeService
-    Checks: list[HealthCheck]
+    Node: Annotated[Node, "The node"]
+    Service: Annotated[NodeService, "The service instance"]
+    Checks: Annotated[list[HealthCheck], "The checks of the instance and its node"]
 
 
 class AgentService(TypedDict):
     """A service instance as registered with its agent."""
 
     Kind: NotRequired[str]
-    ID: str
+    ID: Annotated[str, "The instance ID, unique on its node"]
     Service: str
     Tags: list[str]
     Meta: dict[str, str]
     Port: int
-    Ports: NotRequired[list[ServicePort]]
-    Address: str
-    SocketPath: NotRequired[str]
+    Ports: NotRequired[Annotated[list[ServicePort], "The named ports of a multi-port service"]]
+    Address: Annotated[str, "The instance's address; if empty, use the node's address"]
+    SocketPath: NotRequired[Annotated[str, "The unix socket that the instance listens on"]]
     TaggedAddresses: NotRequired[dict[str, ServiceAddress]]
-    Weights: Weights
-    EnableTagOverride: bool
+    Weights: Annotated[Weights, "The load balancing weights"]
+    EnableTagOverride: Annotated[bool, "True if tags changed in the catalog take precedence over the agent's"]
     Locality: NotRequired[Locality]
-    Proxy: NotRequired[Proxy]
-    Connect: NotRequired[Connect]
+    Proxy: NotRequired[Annotated[Proxy, "The proxy configuration"]]
+    Connect: NotRequired[Annotated[Connect, "The service mesh settings"]]
     Datacenter: str
-    ContentHash: NotRequired[str]
+    ContentHash: NotRequired[Annotated[str, "The value for the `hash` parameter; set only when reading one instance"]]
 
 
 class AgentServiceHealth(TypedDict):
     """The combined health of a service instance and its node."""
 
-    AggregatedStatus: AggregatedStatus
-    Service: AgentService | None
-    Checks: list[HealthCheck] | None
+    AggregatedStatus: Annotated[AggregatedStatus, "The worst status of the instance's and the node's checks"]
+    Service: Annotated[AgentService | None, "The service instance"]
+    Checks: Annotated[list[HealthCheck] | None, "The checks of the instance and its node"]
 
 
 class KvPair(TypedDict):
     """An entry in the KV store."""
 
-    LockIndex: int
-    Key: str
-    Flags: int
-    Value: Base64 | None
-    Session: NotRequired[str]
+    LockIndex: Annotated[int, "The number of times that the lock was acquired"]
+    Key: Annotated[str, "The full key name"]
+    Flags: Annotated[int, "An opaque number set by the client"]
+    Value: Annotated[Base64 | None, "The value; null if empty"]
+    Session: NotRequired[Annotated[str, "The session that holds the lock"]]
     CreateIndex: int
     ModifyIndex: int
 
@@ -316,11 +324,11 @@ class Session(TypedDict):
     ID: str
     Name: str
     Node: str
-    LockDelay: Nanoseconds
-    Behavior: Literal["release", "delete"]
-    TTL: str
-    NodeChecks: list[str]
-    ServiceChecks: list[SessionCheck] | None
+    LockDelay: Annotated[Nanoseconds, "The time for which locks cannot be acquired after the session is invalidated"]
+    Behavior: Annotated[Literal["release", "delete"], "The action on locked keys when the session is invalidated"]
+    TTL: Annotated[str, "The time within which the session must be renewed; empty for none"]
+    NodeChecks: Annotated[list[str], "The node checks whose failure invalidates the session"]
+    ServiceChecks: Annotated[list[SessionCheck] | None, "The service checks whose failure invalidates the session"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -328,9 +336,9 @@ class Session(TypedDict):
 class QueryTemplate(TypedDict):
     """The template settings of a prepared query, which let it match names by prefix."""
 
-    Type: str
-    Regexp: str
-    RemoveEmptyTags: bool
+    Type: Annotated[str, "`name_prefix_match`, or empty if the query is not a template"]
+    Regexp: Annotated[str, "A regular expression that extracts parts of the requested name"]
+    RemoveEmptyTags: Annotated[bool, "True to drop tags that are empty after rendering"]
 
 
 class QueryFailoverTarget(TypedDict):
@@ -343,43 +351,43 @@ class QueryFailoverTarget(TypedDict):
 class QueryFailover(TypedDict):
     """The datacenters that a prepared query tries when no local instance is healthy."""
 
-    NearestN: int
-    Datacenters: list[str]
-    Targets: list[QueryFailoverTarget]
+    NearestN: Annotated[int, "The number of nearest datacenters to try"]
+    Datacenters: Annotated[list[str], "Further datacenters to try, in order"]
+    Targets: Annotated[list[QueryFailoverTarget], "An ordered list of targets, instead of `NearestN` and `Datacenters`"]
 
 
 class QueryService(TypedDict):
     """The criteria by which a prepared query selects instances."""
 
     Service: str
-    SamenessGroup: str
-    Failover: QueryFailover
-    OnlyPassing: bool
-    IgnoreCheckIDs: list[str]
-    Near: str
-    Tags: list[str]
-    NodeMeta: dict[str, str]
-    ServiceMeta: dict[str, str]
-    Connect: bool
+    SamenessGroup: Annotated[str, "Always empty; sameness groups are not supported"]
+    Failover: Annotated[QueryFailover, "The datacenters to try when no local instance is healthy"]
+    OnlyPassing: Annotated[bool, "True to exclude instances with a warning"]
+    IgnoreCheckIDs: Annotated[list[str], "The checks to ignore"]
+    Near: Annotated[str, "The node to sort by distance from"]
+    Tags: Annotated[list[str], "The required tags; a leading `!` excludes a tag"]
+    NodeMeta: Annotated[dict[str, str], "The required node metadata"]
+    ServiceMeta: Annotated[dict[str, str], "The required service metadata"]
+    Connect: Annotated[bool, "True to return only mesh-capable instances"]
     Peer: str
 
 
 class QueryDns(TypedDict):
     """The DNS settings of a prepared query."""
 
-    TTL: str
+    TTL: Annotated[str, "The TTL of DNS responses"]
 
 
 class RepeatedMeta(TypedDict):
     """Query metadata that Consul repeats from the headers in some response bodies."""
 
-    Index: int
-    LastContact: Nanoseconds
-    KnownLeader: bool
-    ConsistencyLevel: str
-    NotModified: bool
-    Backend: int
-    ResultsFilteredByACLs: bool
+    Index: Annotated[int, "The same as the header X-Consul-Index"]
+    LastContact: Annotated[Nanoseconds, "The time since the server last had contact with the leader"]
+    KnownLeader: Annotated[bool, "True if the cluster has a known leader"]
+    ConsistencyLevel: Annotated[str, "The consistency mode that was used"]
+    NotModified: Annotated[bool, "Always false"]
+    Backend: Annotated[int, "Always 0"]
+    ResultsFilteredByACLs: Annotated[bool, "True if ACLs removed some results"]
 
 
 class PreparedQuery(TypedDict):
@@ -387,11 +395,11 @@ class PreparedQuery(TypedDict):
 
     ID: str
     Name: str
-    Session: str
-    Token: str
-    Template: QueryTemplate
-    Service: QueryService
-    DNS: QueryDns
+    Session: Annotated[str, "The session whose end deletes the query"]
+    Token: Annotated[str, "The ACL token that the query runs with"]
+    Template: Annotated[QueryTemplate, "The template settings"]
+    Service: Annotated[QueryService, "The criteria that select instances"]
+    DNS: Annotated[QueryDns, "The DNS settings"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -401,19 +409,21 @@ class Intention(TypedDict):
 
     ID: NotRequired[str]
     Description: NotRequired[str]
-    SourceNS: str
-    SourceName: str
-    DestinationNS: str
-    DestinationName: str
-    SourcePeer: NotRequired[str]
-    SourceType: str
-    Action: NotRequired[Literal["allow", "deny"]]
-    Permissions: NotRequired[list[dict[str, object]]]
-    JWT: NotRequired[dict[str, object]]
+    SourceNS: Annotated[str, "Always `default`"]
+    SourceName: Annotated[str, "The calling service, or `*`"]
+    DestinationNS: Annotated[str, "Always `default`"]
+    DestinationName: Annotated[str, "The called service, or `*`"]
+    SourcePeer: NotRequired[Annotated[str, "The cluster peer of the calling service; absent for a local caller"]]
+    SourceType: Annotated[str, "Always `consul`"]
+    Action: NotRequired[
+        Annotated[Literal["allow", "deny"], "The decision for all connections; omitted if there are `Permissions`"]
+    ]
+    Permissions: NotRequired[Annotated[list[dict[str, object]], "The rules for individual HTTP requests"]]
+    JWT: NotRequired[Annotated[dict[str, object], "The JWT requirement"]]
     Meta: NotRequired[dict[str, str]]
-    Precedence: int
-    CreatedAt: Time
-    UpdatedAt: Time
+    Precedence: Annotated[int, "The evaluation priority; higher values match first"]
+    CreatedAt: Annotated[Time, "The creation time"]
+    UpdatedAt: Annotated[Time, "The time of the last change"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -442,19 +452,25 @@ class CaRoot(TypedDict):
 
     ID: str
     Name: str
-    SerialNumber: int
-    SigningKeyID: str
-    ExternalTrustDomain: str
-    NotBefore: Time
-    NotAfter: Time
-    RootCert: Pem
-    IntermediateCerts: list[Pem] | None
-    Active: bool
-    RotatedOutAt: NotRequired[Time]
-    IssuerChain: NotRequired[list[Pem]]
-    Pending: NotRequired[bool]
-    PrivateKeyType: str
-    PrivateKeyBits: int
+    SerialNumber: Annotated[int, "The certificate's serial number"]
+    SigningKeyID: Annotated[str, "The ID of the signing key"]
+    ExternalTrustDomain: Annotated[str, "The cluster ID from which the trust domain is formed"]
+    NotBefore: Annotated[Time, "The start of validity"]
+    NotAfter: Annotated[Time, "The expiry time"]
+    RootCert: Annotated[Pem, "The root certificate"]
+    IntermediateCerts: Annotated[list[Pem] | None, "Intermediate and cross-signed certificates"]
+    Active: Annotated[bool, "True for the root that signs new certificates"]
+    RotatedOutAt: NotRequired[Annotated[Time, "The time at which another root replaced this one"]]
+    IssuerChain: NotRequired[
+        Annotated[
+            list[Pem], "An external CA's certificate for this root's key, and its issuers without the external root"
+        ]
+    ]
+    Pending: NotRequired[
+        Annotated[bool, "True for the key of a signing request, which is trusted but does not sign yet"]
+    ]
+    PrivateKeyType: Annotated[str, "The key algorithm"]
+    PrivateKeyBits: Annotated[int, "The key size in bits"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -462,15 +478,15 @@ class CaRoot(TypedDict):
 class CaRoots(TypedDict):
     """The trusted CA root certificates."""
 
-    ActiveRootID: str
-    TrustDomain: str
-    Roots: list[CaRoot]
+    ActiveRootID: Annotated[str, "The ID of the root that signs new certificates"]
+    TrustDomain: Annotated[str, "The SPIFFE trust domain"]
+    Roots: Annotated[list[CaRoot], "All trusted roots"]
 
 
 class Coordinate(TypedDict):
     """A network coordinate. The distance between two coordinates estimates the round-trip time in seconds."""
 
-    Vec: list[float]
-    Error: float
-    Adjustment: float
-    Height: float
+    Vec: Annotated[list[float], "The Euclidean position, in seconds"]
+    Error: Annotated[float, "The estimated error of the position"]
+    Adjustment: Annotated[float, "An offset that is added to distances, in seconds"]
+    Height: Annotated[float, "The latency of the node's own network link, in seconds"]

@@ -1,7 +1,7 @@
 """/v1/event: firing user events and listing recent ones."""
 
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import trio
 
@@ -24,12 +24,12 @@ class Event(TypedDict):
 
     ID: str
     Name: str
-    Payload: answers.Base64 | None
-    NodeFilter: str
-    ServiceFilter: str
-    TagFilter: str
-    Version: int
-    LTime: int
+    Payload: Annotated[answers.Base64 | None, "The payload"]
+    NodeFilter: Annotated[str, "A regular expression that selects nodes"]
+    ServiceFilter: Annotated[str, "A regular expression that selects services"]
+    TagFilter: Annotated[str, "A regular expression that selects service tags"]
+    Version: Annotated[int, "The version of the event format"]
+    LTime: Annotated[int, "The Lamport time"]
 
 
 class EventsApi(Endpoints):
@@ -47,6 +47,7 @@ class EventsApi(Endpoints):
         by_agent("event", "write", ":name"),
         body_bytes_max=PAYLOAD_BYTES_MAX,
         query=("node", "service", "tag"),
+        parameters={"node": "A regular expression that selects nodes by name", "name": "The event name"},
         body=(),
         answer=Event,
     )

@@ -11,6 +11,7 @@ from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import kv_shape
+from agent.api.query_descriptions import FLAG, NUMBER
 from agent.http.permission import by_servers
 from agent.http.promises import Promise
 from agent.http.request import (
@@ -63,6 +64,11 @@ class KvApi(StateFamily):
         "Read a key, all keys with a prefix (`recurse`), or only their names (`keys`)",
         by_servers("key", "read", ":key"),
         query=(*READ, "recurse", "keys", "separator", "raw"),
+        parameters={
+            "keys": (FLAG, "Return only the names of the keys with this prefix"),
+            "separator": "With `keys`: cut names after the first separator that follows the prefix",
+            "raw": (FLAG, "Return the raw value instead of JSON"),
+        },
         answer=list[answers.KvPair],
         others=(
             Answer(shape=list[str], when="With `keys`: the key names"),
@@ -108,6 +114,11 @@ class KvApi(StateFamily):
         "Create or update a key; returns false if `cas`, `acquire` or `release` fails",
         by_servers("key", "write", ":key"),
         query=("flags", "cas", "acquire", "release"),
+        parameters={
+            "flags": (NUMBER, "An opaque number to store with the key"),
+            "acquire": "Acquire the key's lock for this session ID; the response is true on success",
+            "release": "Release the key's lock held by this session ID",
+        },
         body=(),
         answer=bool,
     )

@@ -1,6 +1,6 @@
 """/v1/session: sessions, which hold locks in the KV store."""
 
-from typing import TypedDict, cast, get_args
+from typing import Annotated, TypedDict, cast, get_args
 
 from agent.api.common import answers
 from agent.api.common.endpoints import route
@@ -35,8 +35,8 @@ _SECONDS_BELOW = 1000  # a smaller LockDelay is in seconds, not nanoseconds
 class LockedKey(TypedDict):
     """A locked key and the session that holds the lock."""
 
-    Key: str
-    Session: str
+    Key: Annotated[str, "The full key name"]
+    Session: Annotated[str, "The session that holds the lock"]
 
 
 class SessionsApi(StateFamily):

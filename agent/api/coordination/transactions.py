@@ -2,7 +2,7 @@
 
 import base64
 from collections.abc import Iterable, Iterator
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
@@ -60,31 +60,31 @@ _UINT64_MAX = 2**64 - 1
 class TransactionRow(TypedDict):
     """The result of one operation. Exactly one field is set."""
 
-    KV: NotRequired[answers.KvPair]
-    Node: NotRequired[answers.Node]
-    Service: NotRequired[answers.NodeService]
-    Check: NotRequired[answers.HealthCheck]
+    KV: NotRequired[Annotated[answers.KvPair, "The result of a KV operation"]]
+    Node: NotRequired[Annotated[answers.Node, "The result of a node operation"]]
+    Service: NotRequired[Annotated[answers.NodeService, "The result of a service operation"]]
+    Check: NotRequired[Annotated[answers.HealthCheck, "The result of a check operation"]]
 
 
 class TransactionError(TypedDict):
     """The error of one operation."""
 
-    OpIndex: int
-    What: str
+    OpIndex: Annotated[int, "The position of the operation in the request, from 0"]
+    What: Annotated[str, "The error message"]
 
 
 class TransactionResult(TypedDict):
     """The response to a successful transaction."""
 
-    Results: list[TransactionRow]
-    Errors: None
+    Results: Annotated[list[TransactionRow], "The results of the operations; null after a rollback"]
+    Errors: Annotated[None, "The failed operations; null on success"]
 
 
 class TransactionFailure(TypedDict):
     """The response to a transaction that was rolled back."""
 
-    Results: None
-    Errors: list[TransactionError]
+    Results: Annotated[None, "The results of the operations; null after a rollback"]
+    Errors: Annotated[list[TransactionError], "The failed operations; null on success"]
 
 
 def _body_schema() -> Schema:

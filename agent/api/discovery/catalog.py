@@ -1,6 +1,6 @@
 """/v1/catalog: lists nodes and services, and registers external nodes and services that have no agent."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from msgspec.structs import replace
 
@@ -31,15 +31,15 @@ from mesh.traffic.proxy_keys import ignored_keys
 class NodeServices(TypedDict):
     """A node and its services, keyed by ID."""
 
-    Node: answers.Node
-    Services: dict[str, answers.NodeService]
+    Node: Annotated[answers.Node, "The node"]
+    Services: Annotated[dict[str, answers.NodeService], "The node's service instances"]
 
 
 class NodeServiceList(TypedDict):
     """A node and its services. Both fields are null if the node does not exist."""
 
-    Node: answers.Node | None
-    Services: list[answers.NodeService] | None
+    Node: Annotated[answers.Node | None, "The node"]
+    Services: Annotated[list[answers.NodeService] | None, "The node's service instances"]
 
 
 class CatalogApi(StateFamily):

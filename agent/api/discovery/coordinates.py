@@ -1,7 +1,7 @@
 """/v1/coordinate: network coordinates, which estimate round-trip times. The `near` parameter sorts by them."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common import answers
 from agent.api.common.endpoints import route
@@ -34,8 +34,8 @@ class DatacenterCoordinates(TypedDict):
     """The WAN coordinates of a datacenter's servers."""
 
     Datacenter: str
-    AreaID: str
-    Coordinates: list[NodeCoordinates]
+    AreaID: Annotated[str, "Always `wan`"]
+    Coordinates: Annotated[list[NodeCoordinates], "The coordinates of the datacenter's servers"]
 
 
 class CoordinatesApi(StateFamily):

@@ -43,6 +43,7 @@ class HealthApi(StateFamily):
         "List the checks in a state: `passing`, `warning`, `critical` or `any`",
         readable("service", "node"),
         query=(*READ, "filter", "near", "node-meta", "peer"),
+        parameters={"state": "`passing`, `warning`, `critical` or `any`"},
         answer=list[answers.HealthCheck],
     )
     async def _state(self, request: ApiRequest) -> ApiResponse:

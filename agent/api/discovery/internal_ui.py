@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
@@ -47,37 +47,37 @@ _TOPOLOGY_KINDS = ("", "ingress-gateway")
 class NodeOverview(TypedDict):
     """A node with its services and checks."""
 
-    ID: str
+    ID: Annotated[str, "The node ID"]
     Node: str
     Address: str
     TaggedAddresses: dict[str, str]
     Meta: dict[str, str]
-    Services: list[answers.NodeService]
-    Checks: list[answers.HealthCheck]
+    Services: Annotated[list[answers.NodeService], "The node's service instances"]
+    Checks: Annotated[list[answers.HealthCheck], "The checks of the node and its services"]
 
 
 class ListedService(ServiceOverview):
     """A summary of a service's instances, and whether a proxy or gateway serves it."""
 
-    ConnectedWithProxy: bool
-    ConnectedWithGateway: bool
+    ConnectedWithProxy: Annotated[bool, "True if the service has a sidecar"]
+    ConnectedWithGateway: Annotated[bool, "True if a gateway serves the service"]
 
 
 class EdgeIntention(TypedDict):
     """The intention decision for a pair of services."""
 
-    DefaultAllow: bool
-    Allowed: bool
-    HasPermissions: bool
-    ExternalSource: str
-    HasExact: bool
+    DefaultAllow: Annotated[bool, "True if calls that no intention matches are allowed"]
+    Allowed: Annotated[bool, "True if the connection is allowed"]
+    HasPermissions: Annotated[bool, "True if the intention has rules for HTTP requests"]
+    ExternalSource: Annotated[str, "The external system that manages the intention"]
+    HasExact: Annotated[bool, "True if an intention names both services without a wildcard"]
 
 
 class Edge(TypedDict):
     """A link between two services in the topology: the reason that it is shown, and its intention decision."""
 
-    Source: EdgeReason
-    Intention: EdgeIntention
+    Source: Annotated[EdgeReason, "The reason why the services count as connected"]
+    Intention: Annotated[EdgeIntention, "The intention decision for the pair"]
 
 
 class ConnectedService(ServiceOverview, Edge):
@@ -88,28 +88,28 @@ class Topology(TypedDict):
     """The upstreams and downstreams of a service."""
 
     Protocol: str
-    TransparentProxy: bool
-    Upstreams: list[ConnectedService]
-    Downstreams: list[ConnectedService]
-    FilteredByACLs: bool
+    TransparentProxy: Annotated[bool, "True if the service's sidecars use transparent mode"]
+    Upstreams: Annotated[list[ConnectedService], "The services that this one calls"]
+    Downstreams: Annotated[list[ConnectedService], "The services that call this one"]
+    FilteredByACLs: Annotated[bool, "Always false"]
 
 
 class HealthCount(TypedDict):
     """The number of nodes, service instances or checks in each health status. `Name` is omitted for nodes."""
 
     Name: NotRequired[str]
-    Total: int
-    Passing: int
-    Warning: int
-    Critical: int
+    Total: Annotated[int, "The total number"]
+    Passing: Annotated[int, "The number that are passing"]
+    Warning: Annotated[int, "The number that have a warning"]
+    Critical: Annotated[int, "The number that are critical"]
 
 
 class CatalogOverview(TypedDict):
     """Counts of nodes, service instances and checks by health status."""
 
-    Nodes: list[HealthCount]
-    Services: list[HealthCount]
-    Checks: list[HealthCount]
+    Nodes: Annotated[list[HealthCount], "The counts for nodes"]
+    Services: Annotated[list[HealthCount], "The instance counts for each service"]
+    Checks: Annotated[list[HealthCount], "The counts for each check name"]
 
 
 class InternalUiApi(StateFamily):

@@ -1,6 +1,7 @@
 """/v1/query: prepared queries, which are stored service lookups that run by ID or name."""
 
 import random
+from typing import Annotated
 
 from msgspec.structs import replace
 
@@ -8,6 +9,7 @@ from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import prepared_query_shape, service_health_shape
+from agent.api.query_descriptions import FLAG
 from agent.definitions.fields import refuse_tenancy
 from agent.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
@@ -52,17 +54,17 @@ class QueryResult(answers.RepeatedMeta):
     """The result of executing a prepared query."""
 
     Service: str
-    Nodes: list[answers.ServiceEntry]
-    DNS: answers.QueryDns
+    Nodes: Annotated[list[answers.ServiceEntry], "The healthy instances"]
+    DNS: Annotated[answers.QueryDns, "The DNS settings"]
     Datacenter: str
     PeerName: str
-    Failovers: int
+    Failovers: Annotated[int, "The number of remote datacenters that were tried"]
 
 
 class QueryExplained(answers.RepeatedMeta):
     """A prepared query with its template rendered."""
 
-    Query: answers.PreparedQuery
+    Query: Annotated[answers.PreparedQuery, "The rendered query"]
 
 
 class PreparedQueriesApi(StateFamily):
@@ -176,6 +178,10 @@ class PreparedQueriesApi(StateFamily):
         "Execute a prepared query by ID or name, and return the healthy instances",
         readable("service", "node"),
         query=(*READ, "near", "connect", "limit"),
+        parameters={
+            "connect": (FLAG, "Return only mesh-capable instances"),
+            "limit": "The maximum number of instances to return",
+        },
         answer=QueryResult,
         others=(NOT_FOUND,),
     )

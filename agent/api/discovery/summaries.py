@@ -1,7 +1,7 @@
 """Service summaries for the web UI, with one row per service."""
 
 from collections.abc import Sequence
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from agent.api.common.answers import omit_empty
 from agent.rpc.calls import JournalCall
@@ -21,15 +21,15 @@ class ServiceOverview(TypedDict):
     Name: str
     Datacenter: str
     Tags: list[str]
-    Nodes: list[str]
-    ExternalSources: list[str]
-    InstanceCount: int
-    ChecksPassing: int
-    ChecksWarning: int
-    ChecksCritical: int
-    GatewayConfig: dict[str, object]
-    TransparentProxy: bool
-    ConnectNative: bool
+    Nodes: Annotated[list[str], "The node of each instance"]
+    ExternalSources: Annotated[list[str], "The external systems that registered instances"]
+    InstanceCount: Annotated[int, "The number of instances"]
+    ChecksPassing: Annotated[int, "The number of passing checks"]
+    ChecksWarning: Annotated[int, "The number of checks with a warning"]
+    ChecksCritical: Annotated[int, "The number of critical checks"]
+    GatewayConfig: Annotated[dict[str, object], "A gateway's number of services, or a service's ingress addresses"]
+    TransparentProxy: Annotated[bool, "True if the service's sidecars use transparent mode"]
+    ConnectNative: Annotated[bool, "True if the service handles mTLS itself"]
 
 
 def overview_shape(summary: ServiceSummary, *, behind_it: int = 0, addresses: Sequence[str] = ()) -> ServiceOverview:

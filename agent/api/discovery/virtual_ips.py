@@ -1,6 +1,6 @@
 """/v1/internal/service-virtual-ip: manually assigned virtual IPs of a service."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
@@ -39,8 +39,8 @@ class FormerHolder(TypedDict):
 class Assigned(TypedDict):
     """The result of assigning virtual IPs."""
 
-    Found: bool
-    UnassignedFrom: list[FormerHolder] | None
+    Found: Annotated[bool, "True if the service is known"]
+    UnassignedFrom: Annotated[list[FormerHolder] | None, "The services that previously had one of the addresses"]
 
 
 class VirtualIpsApi(StateFamily):

@@ -4,7 +4,7 @@ import os
 import platform
 import resource
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Protocol, TypedDict
+from typing import Annotated, Protocol, TypedDict
 
 from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints, route
@@ -14,6 +14,7 @@ from agent.api.common.shapes import JsonObject, coordinate_shape
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
 from agent.api.local.host_facts import HostFacts, host_facts
+from agent.api.query_descriptions import FLAG
 from agent.config import AgentConfig
 from agent.http.permission import AGENT, ANYBODY, by_agent, by_handler
 from agent.http.request import FILTERED_HEADER, Answer, ApiRequest, ApiResponse, empty_response, json_response
@@ -71,66 +72,69 @@ class GossipMember(TypedDict):
     """A member of a gossip pool."""
 
     Name: str
-    Addr: str
-    Port: int
-    Tags: dict[str, str]
-    Status: int
-    ProtocolMin: int
-    ProtocolMax: int
-    ProtocolCur: int
-    DelegateMin: int
-    DelegateMax: int
-    DelegateCur: int
+    Addr: Annotated[str, "The gossip address"]
+    Port: Annotated[int, "The gossip port"]
+    Tags: Annotated[dict[str, str], "The gossip tags, such as the role and datacenter"]
+    Status: Annotated[int, "1 alive, 2 leaving, 3 left, 4 failed"]
+    ProtocolMin: Annotated[int, "The lowest supported memberlist protocol version"]
+    ProtocolMax: Annotated[int, "The highest supported memberlist protocol version"]
+    ProtocolCur: Annotated[int, "The memberlist protocol version in use"]
+    DelegateMin: Annotated[int, "The lowest supported Serf protocol version"]
+    DelegateMax: Annotated[int, "The highest supported Serf protocol version"]
+    DelegateCur: Annotated[int, "The Serf protocol version in use"]
 
 
 class AgentConfiguration(TypedDict):
     """The main settings of an agent."""
 
     Datacenter: str
-    PrimaryDatacenter: str
+    PrimaryDatacenter: Annotated[str, "The datacenter that is authoritative for ACLs"]
     NodeName: str
-    NodeID: str
-    Revision: str
-    Server: bool
-    Version: str
+    NodeID: Annotated[str, "The node's UUID"]
+    Revision: Annotated[str, "The Mesh version, as `mesh-VERSION`"]
+    Server: Annotated[bool, "True for a server agent"]
+    Version: Annotated[str, "The version of the Consul API that the agent implements"]
     BuildDate: str
-    BindAddr: str
+    BindAddr: Annotated[str, "The bind address for cluster traffic"]
 
 
 class XdsPortNumbers(TypedDict):
     """The ports of an agent's xDS server."""
 
-    Plaintext: int
-    TLS: int
+    Plaintext: Annotated[int, "The port without TLS, or -1"]
+    TLS: Annotated[int, "The port with TLS, or -1"]
 
 
 class XdsSupport(TypedDict):
     """An agent's xDS server."""
 
-    SupportedProxies: dict[str, list[str]]
-    Port: int
-    Ports: XdsPortNumbers
+    SupportedProxies: Annotated[
+        dict[str, list[str]],
+        "The supported versions of each proxy, newest first. Nomad uses the first as its image tag",
+    ]
+    Port: Annotated[int, "The TLS port if it is open, and otherwise the plaintext port"]
+    Ports: Annotated[XdsPortNumbers, "The ports on which the server listens"]
 
 
 class AgentSelf(TypedDict):
     """An agent's configuration, gossip membership and statistics."""
 
-    Config: AgentConfiguration
-    DebugConfig: dict[str, object]
+    Config: Annotated[AgentConfiguration, "The main settings"]
+    DebugConfig: Annotated[dict[str, object], "The configuration at startup, with secrets hidden"]
     Coord: answers.Coordinate
-    Member: GossipMember
-    Stats: dict[str, dict[str, str]]
-    Meta: dict[str, str]
-    xDS: XdsSupport
+    Member: Annotated[GossipMember, "The agent's entry in the LAN gossip pool"]
+    Stats: Annotated[dict[str, dict[str, str]], "Runtime statistics by section"]
+    Meta: Annotated[dict[str, str], "The node metadata"]
+    xDS: Annotated[XdsSupport, "The agent's xDS server, from which Envoy gets its configuration"]
 
 
 class AgentVersion(TypedDict):
     """An agent's version."""
 
-    SHA: str
+    SHA: Annotated[str, "Always empty"]
     BuildDate: str
-    HumanVersion: str
-    FIPS: str
+    HumanVersion: Annotated[str, "The Consul API version, with the Mesh version as build metadata"]
+    FIPS: Annotated[str, "Always empty"]
 
 
 def member_shape(member: Member) -> GossipMember:
@@ -331,6 +335,7 @@ class AgentApi(Endpoints):
         "Join a cluster through the agent at an address",
         by_agent("agent", "write", AGENT),
         query=("wan",),
+        parameters={"address": "The gossip address of an agent to join, as `host` or `host:port`"},
     )
     async def _join(self, request: ApiRequest) -> ApiResponse:
         gossip = self._pool(request)
@@ -360,6 +365,7 @@ class AgentApi(Endpoints):
         "Force a failed member into the `left` state",
         by_agent("operator", "write"),
         query=("wan", "prune"),
+        parameters={"prune": (FLAG, "Also remove the node from the member list")},
     )
     async def _force_leave(self, request: ApiRequest) -> ApiResponse:
         gossip = self._pool(request)

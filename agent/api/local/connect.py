@@ -1,7 +1,7 @@
 """/v1/agent/connect: CA roots, leaf certificates and authorization for applications that handle mTLS themselves."""
 
 from collections.abc import Callable, Iterable
-from typing import NotRequired, Protocol, TypedDict
+from typing import Annotated, NotRequired, Protocol, TypedDict
 
 import trio
 
@@ -49,15 +49,19 @@ class Leaves(Protocol):
 class LeafCertificate(TypedDict):
     """A service's leaf certificate and private key."""
 
-    SerialNumber: str
-    CertPEM: answers.Pem
-    PrivateKeyPEM: answers.Pem
+    SerialNumber: Annotated[str, "The certificate's serial number"]
+    CertPEM: Annotated[answers.Pem, "The leaf certificate"]
+    PrivateKeyPEM: Annotated[answers.Pem, "The private key"]
     Service: str
-    ServiceURI: str
-    CertNamespace: NotRequired[str]
-    CertServiceAccount: NotRequired[str]
-    ValidAfter: answers.Time
-    ValidBefore: answers.Time
+    ServiceURI: Annotated[str, "The SPIFFE ID"]
+    CertNamespace: NotRequired[
+        Annotated[
+            str, "The namespace that the certificate states, if any; `(unverified)` if the CA denied the declared one"
+        ]
+    ]
+    CertServiceAccount: NotRequired[Annotated[str, "The service account that the certificate states, if any"]]
+    ValidAfter: Annotated[answers.Time, "The start of validity"]
+    ValidBefore: Annotated[answers.Time, "The expiry time"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -65,8 +69,8 @@ class LeafCertificate(TypedDict):
 class Authorization(TypedDict):
     """The authorization decision for a connection, with its reason."""
 
-    Authorized: bool
-    Reason: str
+    Authorized: Annotated[bool, "True if the connection is allowed"]
+    Reason: Annotated[str, "The intention or default that decided"]
 
 
 class AgentConnectApi(StateFamily):

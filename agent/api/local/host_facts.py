@@ -5,7 +5,7 @@ import platform
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypedDict, TypeVar
+from typing import Annotated, TypedDict, TypeVar
 
 import trio
 
@@ -15,54 +15,54 @@ FactT = TypeVar("FactT")
 class Memory(TypedDict):
     """The host's memory, in bytes."""
 
-    total: int
-    available: int
-    used: int
-    usedPercent: float
-    free: int
+    total: Annotated[int, "The total size in bytes"]
+    available: Annotated[int, "The bytes available to new processes, including reclaimable caches"]
+    used: Annotated[int, "The bytes in use"]
+    usedPercent: Annotated[float, "The percentage in use"]
+    free: Annotated[int, "The unused bytes"]
 
 
 class Processor(TypedDict):
     """A CPU of the host."""
 
-    cpu: int
-    modelName: str
-    mhz: float
+    cpu: Annotated[int, "The CPU number"]
+    modelName: Annotated[str, "The CPU model"]
+    mhz: Annotated[float, "The clock frequency in MHz"]
 
 
 class Host(TypedDict):
     """The host and its kernel. Times are in seconds."""
 
-    hostname: str
-    uptime: int
-    bootTime: int
-    procs: int
-    os: str
-    kernelVersion: str
-    kernelArch: str
+    hostname: Annotated[str, "The host name"]
+    uptime: Annotated[int, "Seconds since boot"]
+    bootTime: Annotated[int, "The boot time, as Unix time"]
+    procs: Annotated[int, "The number of processes"]
+    os: Annotated[str, "The operating system"]
+    kernelVersion: Annotated[str, "The kernel release"]
+    kernelArch: Annotated[str, "The CPU architecture"]
 
 
 class Disk(TypedDict):
     """The file system of the agent's data directory. Sizes are in bytes."""
 
-    path: str
-    total: int
-    free: int
-    used: int
-    usedPercent: float
-    inodesTotal: int
-    inodesFree: int
+    path: Annotated[str, "The directory that was measured"]
+    total: Annotated[int, "The total size in bytes"]
+    free: Annotated[int, "The unused bytes"]
+    used: Annotated[int, "The bytes in use"]
+    usedPercent: Annotated[float, "The percentage in use"]
+    inodesTotal: Annotated[int, "The total number of inodes"]
+    inodesFree: Annotated[int, "The number of free inodes"]
 
 
 class HostFacts(TypedDict):
     """Information about a host. A section that could not be read is null, and `Errors` has the reason."""
 
-    Memory: Memory | None
-    CPU: list[Processor] | None
-    Host: Host | None
-    Disk: Disk | None
-    CollectionTime: int
-    Errors: list[str] | None
+    Memory: Annotated[Memory | None, "The memory usage"]
+    CPU: Annotated[list[Processor] | None, "One entry per logical CPU"]
+    Host: Annotated[Host | None, "The host and kernel information"]
+    Disk: Annotated[Disk | None, "The usage of the data directory's file system"]
+    CollectionTime: Annotated[int, "The time of collection, as Unix time in nanoseconds"]
+    Errors: Annotated[list[str] | None, "The reasons why sections could not be read"]
 
 
 async def host_facts(disk_path: str, *, now_s: float) -> HostFacts:

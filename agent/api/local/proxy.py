@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Literal, Never, Protocol, TypedDict
+from typing import Annotated, Literal, Never, Protocol, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.local import endpoint_shapes
@@ -32,7 +32,7 @@ class ProblemShape(TypedDict):
 
     ProxyId: str
     Service: str
-    Reason: str
+    Reason: Annotated[str, "The reason why the configuration is not served"]
 
 
 XdsState = Literal["not connected", "pending", "rejected", "synced"]
@@ -41,20 +41,25 @@ XdsState = Literal["not connected", "pending", "rejected", "synced"]
 class EnvoyShape(TypedDict):
     """An external proxy, and the state of its xDS streams."""
 
-    ProxyId: str
-    Service: str
-    EnvoyVersions: tuple[str, ...]
-    XdsState: XdsState
-    Approximations: tuple[str, ...]
+    ProxyId: Annotated[str, "The service ID of the sidecar or gateway"]
+    Service: Annotated[str, "The name of its service"]
+    EnvoyVersions: Annotated[tuple[str, ...], "The version of each connected Envoy"]
+    XdsState: Annotated[
+        XdsState,
+        "`synced` if Envoy has accepted every update, `pending` until it responds, `rejected` or `not connected`",
+    ]
+    Approximations: Annotated[
+        tuple[str, ...], "The configured features that Envoy lacks, each with its behavior instead"
+    ]
 
 
 class HeldConfiguration(TypedDict):
     """The configuration loaded in each proxy worker, and the state of each external proxy."""
 
     Service: str
-    Workers: tuple[endpoint_shapes.Description, ...]
-    Envoys: list[EnvoyShape]
-    Problems: list[ProblemShape]
+    Workers: Annotated[tuple[endpoint_shapes.Description, ...], "The configuration of each worker"]
+    Envoys: Annotated[list[EnvoyShape], "The external proxies"]
+    Problems: Annotated[list[ProblemShape], "The current configuration problems"]
 
 
 class Views(Protocol):

@@ -1,6 +1,6 @@
 """/v1/agent/proxy/owner: moves a proxy between the workers and an external process. Not in Consul."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import trio
 
@@ -19,7 +19,7 @@ _FIELDS = ("Owner",)
 class OwnerSet(TypedDict):
     """The result of setting a proxy's owner."""
 
-    Changed: bool
+    Changed: Annotated[bool, "False if the proxy already had this owner"]
 
 
 class ProxyOwnerApi(Endpoints):
@@ -32,6 +32,7 @@ class ProxyOwnerApi(Endpoints):
         "PUT /v1/agent/proxy/owner/:id",
         "Take a sidecar or gateway over from the workers, or give it back",
         by_handler("service", "write"),
+        parameters={"id": "The service ID of the sidecar or gateway"},
         precheck=Precheck.any_of("service"),
         body=_FIELDS,
         answer=OwnerSet,

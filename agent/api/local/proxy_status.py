@@ -1,6 +1,6 @@
 """/v1/agent/proxy/status: the readiness of this agent's sidecars and gateways. Not in Consul."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.host.host import Host
@@ -14,12 +14,12 @@ from mesh.model.owners import Owner
 class ProxyStatus(TypedDict):
     """The readiness of one sidecar or gateway."""
 
-    ProxyId: str
-    ServiceId: str
-    Owner: Owner
-    Serving: bool
-    Available: bool
-    Problems: list[str]
+    ProxyId: Annotated[str, "The service ID of the sidecar or gateway."]
+    ServiceId: Annotated[str, "The ID of the sidecar's application, or the gateway's own."]
+    Owner: Annotated[Owner, "`worker` for the built-in proxy, or `external` for Envoy."]
+    Serving: Annotated[bool, "True if its owner serves it. A sidecar must have all of its listeners."]
+    Available: Annotated[bool, "True if the catalog lists it without a critical check."]
+    Problems: Annotated[list[str], "The reasons why it is not served, or not fully served."]
 
 
 class ProxyStatusApi(Endpoints):

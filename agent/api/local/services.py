@@ -25,6 +25,7 @@ from agent.api.common.shapes import (
     weights_shape,
 )
 from agent.api.common.warnings import WARNING, warning_headers
+from agent.api.query_descriptions import FLAG
 from agent.checks.runner import CheckRunner
 from agent.definitions import CHECK_FIELDS, SERVICE_FIELDS, check_definition, service_definition
 from agent.gateways.tokens import GatewayTokens
@@ -187,6 +188,7 @@ class AgentServicesApi(Endpoints):
         "Read a local service",
         by_handler("service", "read"),
         query=("hash", "wait"),
+        parameters={"hash": "Blocking query: wait until the content hash differs from this value"},
         answer=answers.AgentService,
         others=(NOT_FOUND,),
     )
@@ -229,6 +231,7 @@ class AgentServicesApi(Endpoints):
         by_handler("service", "write"),
         precheck=Precheck.named("service", "Name"),
         query=(_REPLACE_CHECKS,),
+        parameters={"replace-existing-checks": (FLAG, "Remove the service's existing checks that are not in the body")},
         body=SERVICE_FIELDS,
         headers=(WARNING,),
     )
@@ -364,6 +367,7 @@ class AgentServicesApi(Endpoints):
         "Get a local service instance's health as an HTTP status, for load balancers",
         by_handler("service", "read"),
         query=("format",),
+        parameters={"id": "The ID of the service instance"},
         answer=answers.AgentServiceHealth,
         others=_health_answers(answers.AgentServiceHealth),
         headers=("X-Consul-Reason",),
@@ -383,6 +387,7 @@ class AgentServicesApi(Endpoints):
         "Get the worst health of a service's local instances as an HTTP status",
         by_agent("service", "read", ":name"),
         query=("format",),
+        parameters={"name": "The service name"},
         answer=list[answers.AgentServiceHealth],
         others=_health_answers(list[answers.AgentServiceHealth]),
         headers=("X-Consul-Reason",),

@@ -7,6 +7,7 @@ import msgspec
 import trio
 
 from agent.api.common.endpoints import Endpoints, route
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import AGENT, by_agent
 from agent.http.request import JSON_TYPE, Answer, ApiRequest, ApiResponse, Send
 from agent.logs.lines import log_level, tapped_log
@@ -36,6 +37,10 @@ class AgentStreamsApi(Endpoints):
         "Stream the agent's log",
         by_agent("agent", "read", AGENT),
         query=("loglevel", "logjson"),
+        parameters={
+            "loglevel": "The log level: `trace`, `debug`, `info` (the default), `warn` or `err`",
+            "logjson": (FLAG, "Format log lines as JSON"),
+        },
         others=(Answer(),),
         answer=Never,
     )

@@ -1,7 +1,7 @@
 """/v1/agent/token and /v1/internal/acl/authorize: the agent's own ACL tokens, and permission queries."""
 
 from collections.abc import Callable
-from typing import NotRequired, TypedDict, cast, get_args
+from typing import Annotated, NotRequired, TypedDict, cast, get_args
 
 from agent.acl.own_tokens import TOKEN_KINDS, OwnTokens, TokenKind
 from agent.api.common.endpoints import Endpoints, route
@@ -25,10 +25,10 @@ QUESTIONS_MAX = 64
 class Question(TypedDict):
     """A permission query with its result."""
 
-    Resource: str
-    Segment: NotRequired[str]
-    Access: str
-    Allow: bool
+    Resource: Annotated[str, "The ACL resource"]
+    Segment: NotRequired[Annotated[str, "The name of the object"]]
+    Access: Annotated[str, "The access level"]
+    Allow: Annotated[bool, "True if the caller has the permission"]
 
 
 class AgentTokensApi(Endpoints):
@@ -47,6 +47,7 @@ class AgentTokensApi(Endpoints):
         "PUT /v1/agent/token/:type",
         "Set one of the agent's own ACL tokens",
         by_agent("agent", "write", AGENT),
+        parameters={"type": "The token to set, such as `default`, `agent` or `agent_recovery`"},
         body=("Token",),
         others=(NOT_FOUND,),
     )

@@ -1,6 +1,6 @@
 """Endpoints that list and replace this agent's proxy worker processes. Not in Consul."""
 
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.http.permission import AGENT, by_agent
@@ -12,14 +12,16 @@ class ProxyWorker(TypedDict):
     """A proxy worker process. `Gateway` is the ID of the gateway that it runs, if it does not run the sidecars."""
 
     Pid: int
-    Listeners: int
-    Gateway: NotRequired[str]
+    Listeners: Annotated[int, "The number of listeners that the worker serves"]
+    Gateway: NotRequired[
+        Annotated[str, "The ID of the gateway that the worker serves; absent for a worker of the sidecars"]
+    ]
 
 
 class WorkersReplaced(TypedDict):
     """The result of replacing the proxy workers."""
 
-    Replaced: int
+    Replaced: Annotated[int, "The number of workers that were replaced"]
 
 
 class AgentWorkersApi(Endpoints):

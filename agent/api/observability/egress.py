@@ -1,6 +1,6 @@
 """/v1/mesh/egress: the external hosts that services connect to through transparent proxies. Not in Consul."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.acl.traffic import visible_nodes
 from agent.api.common.endpoints import Endpoints, route
@@ -17,20 +17,24 @@ class ExternalCalls(TypedDict):
     """The connections of one service to one external host and port."""
 
     Service: str
-    Namespace: str
-    Host: str
-    Port: int
-    Protocol: EgressProtocol
-    Outcome: Outcome
-    Connections: int
-    LastAt: str
+    Namespace: Annotated[str, "The caller's namespace"]
+    Host: Annotated[str, "The name in the SNI or the Host header, or else the IP address that was dialed"]
+    Port: Annotated[int, "The port that was dialed"]
+    Protocol: Annotated[EgressProtocol, "`tls` or `http` if the host has a name, otherwise `tcp`"]
+    Outcome: Annotated[
+        Outcome,
+        "`listed` in a ServiceEntry, relayed while `unlisted`, `blocked` for lack of an entry, or `denied` by "
+        "an intention",
+    ]
+    Connections: Annotated[int, "The number of connections"]
+    LastAt: Annotated[str, "The time of the latest connection"]
 
 
 class ObservedEgress(TypedDict):
     """The external hosts of all services."""
 
-    Missing: list[str]
-    Hosts: list[ExternalCalls]
+    Missing: Annotated[list[str], "The agents that did not report in time, or are too old"]
+    Hosts: Annotated[list[ExternalCalls], "One row for each caller, host, port and outcome"]
 
 
 class EgressApi(Endpoints):

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 
@@ -45,28 +45,28 @@ class ServiceState(TypedDict):
     Name: str
     Kind: str
     Protocol: str
-    Instances: int
-    Passing: int
-    Warning: int
-    Critical: int
+    Instances: Annotated[int, "The number of instances"]
+    Passing: Annotated[int, "The number that are passing"]
+    Warning: Annotated[int, "The number that have a warning"]
+    Critical: Annotated[int, "The number that are critical"]
     Tags: tuple[str, ...]
-    InMesh: bool
-    Since: str | None
-    Why: str
+    InMesh: Annotated[bool, "True if the service has a sidecar or handles mTLS itself"]
+    Since: Annotated[str | None, "The time at which the service entered its current status; null if unknown"]
+    Why: Annotated[str, "The reason why the service is unhealthy; empty if it is healthy"]
 
 
 class Overview(TypedDict):
     """A summary of the cluster and its services."""
 
-    At: str
+    At: Annotated[str, "The time of the response"]
     Datacenter: str
-    Leader: str
-    Servers: int
-    Nodes: int
-    NodesFailing: int
-    ACLs: Mode
-    Encrypted: bool
-    Services: list[ServiceState]
+    Leader: Annotated[str, "The leader's address"]
+    Servers: Annotated[int, "The number of voting servers"]
+    Nodes: Annotated[int, "The number of nodes"]
+    NodesFailing: Annotated[int, "The number of critical nodes"]
+    ACLs: Annotated[Mode, "The ACL mode"]
+    Encrypted: Annotated[bool, "True if agents without a certificate are rejected"]
+    Services: Annotated[list[ServiceState], "The health of each service"]
 
 
 class OverviewApi(StateFamily):

@@ -1,10 +1,11 @@
 """/v1/mesh/proxies: all sidecars and gateways of a datacenter, with the age of their configuration. Not in Consul."""
 
 from collections.abc import Awaitable, Callable
-from typing import Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import by_servers
 from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
@@ -16,28 +17,41 @@ class ProxyRow(TypedDict):
     """A sidecar or gateway, and whether it has the current configuration."""
 
     Node: str
-    ProxyId: str
+    ProxyId: Annotated[str, "The service ID of the sidecar or gateway"]
     Service: str
     Kind: str
-    Owner: Owner | Literal["unknown"]
-    EnvoyVersions: tuple[str, ...]
-    State: str
-    AgeSeconds: float | None
+    Owner: Annotated[
+        Owner | Literal["unknown"],
+        "`worker` for the built-in proxy, `external` for Envoy, or `unknown` if its agent has not reported it",
+    ]
+    EnvoyVersions: Annotated[tuple[str, ...], "The version of each connected Envoy"]
+    State: Annotated[
+        str, "`synced`, `pending`, `rejected`, `disconnected`, `denied`, `stale`, `agent down` or `unknown`"
+    ]
+    AgeSeconds: Annotated[
+        float | None, "The time since the configuration was last known to be current, or null if that is unknown"
+    ]
 
 
 class StaleAgent(TypedDict):
     """An agent that is alive in gossip, but gets no updates from the servers."""
 
     Node: str
-    AgeSeconds: float
+    AgeSeconds: Annotated[float, "The time since the agent was last known to have all updates"]
 
 
 class ProxyList(TypedDict):
     """The proxies and the stale agents of a datacenter."""
 
-    Proxies: list[ProxyRow]
-    StaleAgents: list[StaleAgent]
-    UntrackedAgents: tuple[str, ...]
+    Proxies: Annotated[list[ProxyRow], "The sidecars and gateways, by node"]
+    StaleAgents: Annotated[
+        list[StaleAgent],
+        "The agents that are alive in gossip, but have had no updates from the servers for 15 s or more",
+    ]
+    UntrackedAgents: Annotated[
+        tuple[str, ...],
+        "The live agents that may be stale without being listed, because they or a server run an earlier release",
+    ]
 
 
 class ProxiesApi(Endpoints):
@@ -51,6 +65,7 @@ class ProxiesApi(Endpoints):
         "List all sidecars and gateways with the age of their configuration, and the stale agents",
         by_servers("operator", "read"),  # filtered by node:read and service:read
         query=("dc", "unsynced"),
+        parameters={"unsynced": (FLAG, "Omit the proxies that are synced")},
         headers=(FILTERED_HEADER,),
         answer=ProxyList,
     )

@@ -1,6 +1,6 @@
 """/v1/mesh/remote-clusters: the other datacenters and the peers, as this datacenter knows them. Not in Consul."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
@@ -13,13 +13,13 @@ from mesh.model.remotes import RemoteCluster
 class RemoteClusterRow(TypedDict):
     """The state of the link to another datacenter or to a peer."""
 
-    Name: str
-    IsPeer: bool
-    TrustDomain: str
-    IsTrusted: bool
-    Gateways: int
-    HealthyGateways: int
-    Problem: str
+    Name: Annotated[str, "The name of the datacenter or of the peering"]
+    IsPeer: Annotated[bool, "True for a peer, false for a datacenter of the federation"]
+    TrustDomain: Annotated[str, "The trust domain of its certificates"]
+    IsTrusted: Annotated[bool, "True if its CA roots have arrived"]
+    Gateways: Annotated[int, "The number of its mesh gateways"]
+    HealthyGateways: Annotated[int, "The number of those that are healthy"]
+    Problem: Annotated[str, "The reason why its instances and CA roots may be outdated or missing, or empty"]
 
 
 class RemoteClustersApi(StateFamily):

@@ -6,12 +6,13 @@ them at most that often.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import trio
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
+from agent.api.query_descriptions import NUMBER
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from agent.http.permission import by_handler
 from agent.http.request import ApiRequest, ApiResponse, json_response
@@ -39,19 +40,21 @@ class Golden(TypedDict):
     """The golden signals of HTTP requests or TCP connections. `Failed`, `ClientErrors` and `Denied` do not overlap."""
 
     Protocol: str
-    Rate: float
-    Requests: int
-    Failed: int
-    Overflowed: int
-    NotHttp: int
-    ClientErrors: int
-    Denied: int
-    FailedAtLeast: float
-    P50Ms: float | None
-    P99Ms: float | None
-    IsUpperBound: bool
-    Atmost: bool
-    LastAt: str | None
+    Rate: Annotated[float, "Requests per second"]
+    Requests: Annotated[int, "The number of requests, or connections for TCP"]
+    Failed: Annotated[int, "The number that failed"]
+    Overflowed: Annotated[int, "The part of `Failed` that the caller's circuit breaker rejected"]
+    NotHttp: Annotated[
+        int, "The part of `Failed` that were connections with another protocol, although the service's protocol is HTTP"
+    ]
+    ClientErrors: Annotated[int, "The number of client errors, excluding denials"]
+    Denied: Annotated[int, "The number denied by intentions"]
+    FailedAtLeast: Annotated[float, "A lower bound on the error rate (95 % confidence), used for ranking"]
+    P50Ms: Annotated[float | None, "The median latency in milliseconds; null with too few requests"]
+    P99Ms: Annotated[float | None, "The 99th percentile latency in milliseconds; null with too few requests"]
+    IsUpperBound: Annotated[bool, "True if a percentile is only an upper bound"]
+    Atmost: Annotated[bool, "The older name of `IsUpperBound`"]
+    LastAt: Annotated[str | None, "The time at which traffic was last seen"]
 
 
 class GoldenEdge(Golden):
@@ -72,49 +75,55 @@ class SilentApplication(TypedDict):
 
     Service: str
     Node: str
-    Address: str
+    Address: Annotated[str, "The address that the sidecar forwards to"]
 
 
 class Traffic(TypedDict):
     """The cluster's traffic metrics for a recent time window."""
 
-    At: str
-    WindowS: int
+    At: Annotated[str, "The time of the response"]
+    WindowS: Annotated[int, "The time window in seconds"]
     Missing: list[str]
-    Edges: list[GoldenEdge]
-    Services: list[GoldenService]
-    CertificateExpiry: dict[str, str]
-    CertificateEnds: dict[str, str]
-    NotListening: list[SilentApplication]
-    Silent: list[SilentApplication]
+    Edges: Annotated[
+        list[GoldenEdge],
+        "The metrics of each source and destination. A service in another cluster is named like `api@dc2` or "
+        "`api@peer=east`.",
+    ]
+    Services: Annotated[list[GoldenService], "The metrics of each destination"]
+    CertificateExpiry: Annotated[
+        dict[str, str], "The earliest certificate expiry of each service's sidecars, unless renewed"
+    ]
+    CertificateEnds: Annotated[dict[str, str], "The older name of `CertificateExpiry`"]
+    NotListening: Annotated[list[SilentApplication], "The instances whose application is not listening"]
+    Silent: Annotated[list[SilentApplication], "The older name of `NotListening`"]
 
 
 class Minute(TypedDict):
     """The traffic metrics for the minute that starts at `At`."""
 
-    At: str
-    Requests: int
-    Failed: int
-    Denied: int
-    P99Ms: float | None
+    At: Annotated[str, "The start of the minute"]
+    Requests: Annotated[int, "The number of requests, or connections for TCP"]
+    Failed: Annotated[int, "The number that failed"]
+    Denied: Annotated[int, "The number denied by intentions"]
+    P99Ms: Annotated[float | None, "The 99th percentile latency in milliseconds; null with too few requests"]
 
 
 class HistoryChange(TypedDict):
     """A recent change in the cluster that may explain a change in traffic."""
 
-    At: str
-    What: ChangeKind
-    Subject: str
-    Text: str
-    Status: str
+    At: Annotated[str, "The time of the change"]
+    What: Annotated[ChangeKind, "The kind of object that changed"]
+    Subject: Annotated[str, "The object that changed"]
+    Text: Annotated[str, "A description of the change"]
+    Status: Annotated[str, "The new status, for a check"]
 
 
 class History(TypedDict):
     """The traffic and changes of the last hour. Minutes without data are omitted. Changes are listed newest first."""
 
     Missing: list[str]
-    Minutes: list[Minute]
-    Changes: list[HistoryChange]
+    Minutes: Annotated[list[Minute], "The traffic of each minute"]
+    Changes: Annotated[list[HistoryChange], "The changes, newest first"]
 
 
 class SignalsApi(Endpoints):
@@ -137,6 +146,7 @@ class SignalsApi(Endpoints):
         "Read the cluster's service graph, with request rates, errors and latency",
         by_handler("service", "read", "less"),
         query=("window", "service"),
+        parameters={"window": (NUMBER, "The time window in seconds, from 10 to 3600; defaults to 60")},
         answer=Traffic,
     )
     async def _traffic(self, request: ApiRequest) -> ApiResponse:

@@ -1,5 +1,7 @@
 """/v1/connect/targets: a service's responses and ejected instances, as seen by all sidecars. Not in Consul."""
 
+from typing import Annotated
+
 from agent.acl.traffic import visible_nodes, visible_reports
 from agent.analysis.explanation import GatherTowards
 from agent.api.common.endpoints import Endpoints, route
@@ -12,7 +14,7 @@ from agent.http.request import ApiRequest, ApiResponse, json_response
 class ReportedTargets(GatheredFrom):
     """The reports of all agents' sidecars about one service."""
 
-    Targets: tuple[TargetReport, ...]
+    Targets: Annotated[tuple[TargetReport, ...], "One report per worker, caller and target"]
 
 
 class TargetReportsApi(Endpoints):

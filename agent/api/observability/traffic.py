@@ -5,13 +5,14 @@
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from msgspec.structs import replace
 
 from agent.acl.traffic import visible_listeners
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
+from agent.api.query_descriptions import FLAG
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.definitions.config_entry import config_entry
 from agent.http.permission import AGENT, ALL, Precheck, by_agent, by_servers
@@ -49,28 +50,28 @@ _EFFECTS: dict[Change, Effect] = {
 class ObservedEdge(TypedDict):
     """The requests from one source to one path pattern, with the numbers allowed and denied by intentions."""
 
-    Source: str
-    SourceNamespace: str
+    Source: Annotated[str, "The calling service; empty for callers without an identity"]
+    SourceNamespace: Annotated[str, "The namespace in the caller's certificate; empty if it states none"]
     Method: str
-    Path: str
-    Samples: tuple[str, ...]
-    Allowed: int
-    Denied: int
+    Path: Annotated[str, "The path, or a template that groups similar paths"]
+    Samples: Annotated[tuple[str, ...], "Examples of the actual paths"]
+    Allowed: Annotated[int, "The number of calls that were allowed"]
+    Denied: Annotated[int, "The number of calls that were denied"]
 
 
 class ObservedShare(TypedDict):
     """The report's coverage of one service: the seconds observed, and the number of requests that were left out."""
 
     Service: str
-    Seconds: float
-    LeftOut: int
+    Seconds: Annotated[float, "The time for which the service was observed"]
+    LeftOut: Annotated[int, "The number of requests that did not fit in the report"]
 
 
 class ObservedService(ObservedShare):
     """The observed calls to a service."""
 
     Protocol: Literal["http", "tcp"]
-    Edges: list[ObservedEdge]
+    Edges: Annotated[list[ObservedEdge], "The calls, grouped by source, method and path"]
 
 
 class GatheredFrom(TypedDict):
@@ -83,27 +84,27 @@ class GatheredFrom(TypedDict):
 class ObservedTraffic(GatheredFrom):
     """The observed calls between services."""
 
-    Services: list[ObservedService]
+    Services: Annotated[list[ObservedService], "The observed calls of each destination"]
 
 
 class DryRunEdge(ObservedEdge):
     """Observed requests, with their outcome under the current and the proposed intentions."""
 
-    Effect: Effect
-    Change: Change
+    Effect: Annotated[Effect, "The change that the proposal would cause"]
+    Change: Annotated[Change, "The older form of `Effect`"]
     Destination: str
-    Now: Outcome
-    Proposed: Outcome
-    Rules: tuple[str, ...]
+    Now: Annotated[Outcome, "The decision of the current intentions; `depends` if it varies by request"]
+    Proposed: Annotated[Outcome, "The decision of the proposed intentions"]
+    Rules: Annotated[tuple[str, ...], "The proposed rules that would decide; empty for the default policy"]
 
 
 class DryRun(GatheredFrom):
     """The effect that proposed intentions would have on observed traffic."""
 
-    Since: float
-    Destinations: list[str]
-    Edges: list[DryRunEdge]
-    Observed: list[ObservedShare]
+    Since: Annotated[float, "The time window in seconds"]
+    Destinations: Annotated[list[str], "The services whose intentions the proposal replaces"]
+    Edges: Annotated[list[DryRunEdge], "The calls, grouped by source, method and path"]
+    Observed: Annotated[list[ObservedShare], "The observation time of each service"]
 
 
 class TrafficApi(StateFamily):
@@ -164,6 +165,9 @@ class TrafficApi(StateFamily):
         by_servers("service", "read", ALL),
         precheck=Precheck.unnamed("service", "read"),
         query=("since", "enforce"),
+        parameters={
+            "enforce": (FLAG, "Simulate ending audit mode for the proposed services, or for all if none is proposed")
+        },
         body=(),
         body_schema=lambda: {
             "type": ["object", "array"],

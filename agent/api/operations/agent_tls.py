@@ -1,11 +1,12 @@
 """/v1/operator/tls and /v1/operator/join-tokens: TLS between agents, and join tokens for new hosts."""
 
 from collections.abc import Awaitable, Callable
-from typing import Literal, TypedDict, cast
+from typing import Annotated, Literal, TypedDict, cast
 
 from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import Precheck, by_servers
 from agent.http.request import Answer, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
@@ -39,37 +40,37 @@ class TlsMember(TypedDict):
 
     Node: str
     Datacenter: str
-    Role: str
-    Status: str
-    TLS: TlsState
-    Speaks: Literal["plain", "encrypted", "certified"]
+    Role: Annotated[str, "The agent's role"]
+    Status: Annotated[str, "The gossip status"]
+    TLS: Annotated[TlsState, "`plaintext`, `tls` (without a certificate from the cluster) or `mtls`"]
+    Speaks: Annotated[Literal["plain", "encrypted", "certified"], "The older form of `TLS`"]
 
 
 class TlsStatus(TypedDict):
     """The status of TLS between agents."""
 
-    HasCA: bool
-    Authority: bool
-    Required: bool
-    ServersByToken: bool
-    GossipEncrypted: bool
-    Open: str
-    Members: list[TlsMember]
-    Revoked: list[str]
-    Datacenters: list[str]
-    Roots: list[str]
+    HasCA: Annotated[bool, "True if the cluster has a CA for agents"]
+    Authority: Annotated[bool, "The older name of `HasCA`"]
+    Required: Annotated[bool, "True if agents must present a certificate"]
+    ServersByToken: Annotated[bool, "True if the gossip key is not enough to get a server certificate"]
+    GossipEncrypted: Annotated[bool, "True if gossip is encrypted"]
+    Open: Annotated[str, "A warning if agents can join without a certificate, otherwise empty"]
+    Members: Annotated[list[TlsMember], "The agents and their TLS state"]
+    Revoked: Annotated[list[str], "The nodes whose certificates are revoked"]
+    Datacenters: Annotated[list[str], "The other datacenters that the CA for agents knows"]
+    Roots: Annotated[list[str], "The root certificates of the CA for agents, in PEM; the first is the active one"]
 
 
 class JoinTokenRow(TypedDict):
     """A join token, which lets new hosts join the cluster."""
 
     ID: str
-    Role: AgentRole
-    Node: str
-    Replace: bool
-    UsesLeft: int
+    Role: Annotated[AgentRole, "The role that a joining agent gets"]
+    Node: Annotated[str, "The node name or pattern that may use the token"]
+    Replace: Annotated[bool, "True if the token may replace an existing node"]
+    UsesLeft: Annotated[int, "The number of remaining uses"]
     ExpirationTime: answers.Time
-    Token: str
+    Token: Annotated[str, "The full join token; returned only on creation"]
 
 
 class AgentTlsApi(Endpoints):
@@ -104,6 +105,14 @@ class AgentTlsApi(Endpoints):
         "Rotate the CA for agents, or the CA for services",
         by_servers("operator", "write"),
         query=("forget", "services", "self-signed"),
+        parameters={
+            "forget": (FLAG, "Stop trusting the previous CA immediately; use this if its key is compromised"),
+            "services": (FLAG, "Rotate the CA for services instead of the CA for agents"),
+            "self-signed": (
+                FLAG,
+                "With `services`: replace an external CA's intermediate certificate with a generated root",
+            ),
+        },
         answer=TlsStatus,
     )
     async def _rotate(self, request: ApiRequest) -> ApiResponse:
@@ -118,6 +127,7 @@ class AgentTlsApi(Endpoints):
         "Revoke the certificates of a node, and remove it from the catalog",
         by_servers("operator", "write"),
         query=("compromised",),
+        parameters={"compromised": (FLAG, "Reject requests to retire old roots until the service CA has another key")},
         answer=TlsStatus,
     )
     async def _revoke(self, request: ApiRequest) -> ApiResponse:
@@ -159,6 +169,7 @@ class AgentTlsApi(Endpoints):
         "DELETE /v1/operator/join-tokens/:id",
         "Revoke a join token",
         by_servers("operator", "write"),
+        parameters={"id": "The ID of the join token"},
         answer=bool,
         others=(Answer(404, when="Join token not found"),),
     )

@@ -1,7 +1,7 @@
 """/v1/operator/backups and /v1/operator/overload: the status of scheduled backups and of overload protection."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
@@ -15,37 +15,39 @@ _NO_BACKUPS = BackupStatus("", 0.0, 0)
 class ServerBackupStatus(TypedDict):
     """The scheduled backups of one server. The time 0001-01-01 means never."""
 
-    Node: str
-    Leader: bool
-    QueryError: str
-    Path: str
-    IntervalSeconds: float
-    Retain: int
-    LastFile: str
-    LastSuccess: str
-    LastError: str
-    LastErrorMessage: str
+    Node: Annotated[str, "The server's node name"]
+    Leader: Annotated[bool, "True if the server is the leader"]
+    QueryError: Annotated[str, "The reason why the server could not be queried; its other fields are then empty"]
+    Path: Annotated[str, "The directory of the backups, or empty if the server has no schedule"]
+    IntervalSeconds: Annotated[float, "The time between backups"]
+    Retain: Annotated[int, "The number of backups to keep; 0 keeps all"]
+    LastFile: Annotated[str, "The name of the newest backup in the directory"]
+    LastSuccess: Annotated[str, "The time at which that backup was taken"]
+    LastError: Annotated[str, "The time of the last failure"]
+    LastErrorMessage: Annotated[str, "The reason for the last failure, or empty if the server has recovered"]
 
 
 class ThrottledRead(TypedDict):
     """A caller and a kind of read that exceeded the caller's share of CPU time in the last five minutes."""
 
-    AccessorID: str
-    Node: str
-    Address: str
-    Query: str
-    Count: int
-    SecondsAgo: float
+    AccessorID: Annotated[str, "The accessor ID of the caller's ACL token; empty if it is anonymous or ACLs are off"]
+    Node: Annotated[str, "The agent that the caller sent its requests to"]
+    Address: Annotated[str, "The caller's IP address; empty for DNS, a unix socket or an older agent"]
+    Query: Annotated[str, "The route, or the type of the query if the route is not known"]
+    Count: Annotated[int, "The number of reads that were rejected, or would have been in mode `permissive`"]
+    SecondsAgo: Annotated[float, "The time since the latest of them"]
 
 
 class AgentOverloadStatus(TypedDict):
     """The overload protection of one agent."""
 
-    Node: str
-    QueryError: str
-    Mode: str
-    Contended: bool
-    Throttled: list[ThrottledRead]
+    Node: Annotated[str, "The agent's node name"]
+    QueryError: Annotated[str, "The reason why the server could not be queried; its other fields are then empty"]
+    Mode: Annotated[str, "The agent's setting of `limits.overload_protection`"]
+    Contended: Annotated[bool, "True while the agent's event loop is saturated"]
+    Throttled: Annotated[
+        list[ThrottledRead], "The callers that exceeded their share in the last five minutes, most frequent first"
+    ]
 
 
 class DiagnosticsApi(Endpoints):

@@ -3,12 +3,13 @@
 import base64
 import binascii
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
 from agent.api.common.answers import omit_empty
 from agent.api.common.endpoints import Endpoints, route
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import Precheck, by_servers
 from agent.http.request import ApiRequest, ApiResponse, empty_response, json_response
 from agent.parsing.error_texts import code_of_text
@@ -22,13 +23,13 @@ from mesh.gossip.queries import RELAY_FACTOR_MAX
 class Keyring(TypedDict):
     """The gossip keys of a pool, each with the number of members that have it."""
 
-    WAN: bool
+    WAN: Annotated[bool, "True for the WAN pool"]
     Datacenter: str
     Segment: str
-    Messages: NotRequired[dict[str, str]]
-    Keys: dict[str, int]
-    PrimaryKeys: dict[str, int]
-    NumNodes: int
+    Messages: NotRequired[Annotated[dict[str, str], "Messages from individual members, by node name"]]
+    Keys: Annotated[dict[str, int], "The installed keys, each with the number of members that have it"]
+    PrimaryKeys: Annotated[dict[str, int], "The primary keys, each with the number of members that use it"]
+    NumNodes: Annotated[int, "The number of members in the pool"]
 
 
 class KeyringApi(Endpoints):
@@ -43,6 +44,7 @@ class KeyringApi(Endpoints):
         "List the gossip encryption keys of each pool",
         by_servers("keyring", "read"),
         query=("relay-factor", "local-only", "skip-failed"),
+        parameters={"local-only": (FLAG, "List only the keys of the local datacenter")},
         answer=list[Keyring],
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:

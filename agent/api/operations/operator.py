@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 from agent.api.common import answers
 from agent.api.common.endpoints import route
@@ -47,39 +47,41 @@ _CONFIG_FIELDS = (
 class RaftServer(TypedDict):
     """A server in the Raft configuration."""
 
-    ID: str
+    ID: Annotated[str, "The server's node ID"]
     Node: str
-    Address: str
-    Leader: bool
-    ProtocolVersion: str
-    Voter: bool
-    LastIndex: int
+    Address: Annotated[str, "The server's Raft address"]
+    Leader: Annotated[bool, "True for the leader"]
+    ProtocolVersion: Annotated[str, "Always `3`"]
+    Voter: Annotated[bool, "True if the server has a vote"]
+    LastIndex: Annotated[int, "The index of the server's last log entry"]
 
 
 class RaftConfiguration(TypedDict):
     """The Raft configuration: the set of peers."""
 
-    Servers: list[RaftServer]
-    Index: int
+    Servers: Annotated[list[RaftServer], "The servers"]
+    Index: Annotated[int, "Always 0"]
 
 
 class LeaderTransfer(TypedDict):
     """The result of a leadership transfer."""
 
-    Success: bool
+    Success: Annotated[bool, "True if the transfer was accepted"]
 
 
 class AutopilotConfiguration(TypedDict):
     """The autopilot settings, by which the leader monitors, promotes and removes servers."""
 
-    CleanupDeadServers: bool
-    LastContactThreshold: answers.Duration
-    MaxTrailingLogs: int
-    MinQuorum: int
-    ServerStabilizationTime: answers.Duration
-    RedundancyZoneTag: str
-    DisableUpgradeMigration: bool
-    UpgradeVersionTag: str
+    CleanupDeadServers: Annotated[bool, "True to remove failed servers automatically"]
+    LastContactThreshold: Annotated[answers.Duration, "The longest time without leader contact for a healthy server"]
+    MaxTrailingLogs: Annotated[int, "The largest number of log entries that a healthy server may lag"]
+    MinQuorum: Annotated[int, "The number of servers below which failed ones are not removed"]
+    ServerStabilizationTime: Annotated[
+        answers.Duration, "The time for which a new server must be healthy before it gets a vote"
+    ]
+    RedundancyZoneTag: Annotated[str, "Stored, but has no effect"]
+    DisableUpgradeMigration: Annotated[bool, "Stored, but has no effect"]
+    UpgradeVersionTag: Annotated[str, "Stored, but has no effect"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -87,73 +89,75 @@ class AutopilotConfiguration(TypedDict):
 class ServerCondition(TypedDict):
     """The replication state and health of a server, as seen by the leader."""
 
-    LastContact: answers.Duration
-    LastTerm: int
-    LastIndex: int
-    Healthy: bool
-    StableSince: answers.Time
-    ReadReplica: NotRequired[bool]
+    LastContact: Annotated[answers.Duration, "The time since the server's last contact with the leader"]
+    LastTerm: Annotated[int, "The term of the server's last log entry"]
+    LastIndex: Annotated[int, "The index of the server's last log entry"]
+    Healthy: Annotated[bool, "True if the server is healthy"]
+    StableSince: Annotated[answers.Time, "The time at which `Healthy` last changed"]
+    ReadReplica: NotRequired[Annotated[bool, "True for a read replica; otherwise absent"]]
 
 
 class ServerHealth(ServerCondition):
     """A server's health."""
 
-    ID: str
+    ID: Annotated[str, "The server's node ID"]
     Name: str
-    Address: str
-    SerfStatus: str
-    Version: str
-    Leader: bool
-    Voter: bool
+    Address: Annotated[str, "The server's Raft address"]
+    SerfStatus: Annotated[str, "The gossip status"]
+    Version: Annotated[str, "The server's version"]
+    Leader: Annotated[bool, "True for the leader"]
+    Voter: Annotated[bool, "True if the server has a vote"]
 
 
 class AutopilotHealth(TypedDict):
     """The health of the servers, and the cluster's failure tolerance."""
 
-    Healthy: bool
-    FailureTolerance: int
-    Servers: list[ServerHealth]
+    Healthy: Annotated[bool, "True if all servers are healthy"]
+    FailureTolerance: Annotated[int, "The number of servers that can fail without losing quorum"]
+    Servers: Annotated[list[ServerHealth], "The servers"]
 
 
 class ServerState(ServerCondition):
     """A server's role and health."""
 
-    ID: str
+    ID: Annotated[str, "The server's node ID"]
     Name: str
-    Address: str
-    NodeStatus: str
-    Version: str
-    Status: Literal["leader", "voter", "non-voter"]
-    Meta: dict[str, str]
-    NodeType: str
+    Address: Annotated[str, "The server's Raft address"]
+    NodeStatus: Annotated[str, "The gossip status"]
+    Version: Annotated[str, "The server's version"]
+    Status: Annotated[Literal["leader", "voter", "non-voter"], "The server's Raft role"]
+    Meta: Annotated[dict[str, str], "Always empty"]
+    NodeType: Annotated[str, "The configured role: `voter` or `read-replica`"]
 
 
 class AutopilotState(TypedDict):
     """The autopilot state of all servers."""
 
-    Healthy: bool
-    FailureTolerance: int
-    OptimisticFailureTolerance: int
-    Servers: dict[str, ServerState]
-    Leader: str
-    Voters: list[str]
-    ReadReplicas: NotRequired[list[str]]
+    Healthy: Annotated[bool, "True if all servers are healthy"]
+    FailureTolerance: Annotated[int, "The number of servers that can fail without losing quorum"]
+    OptimisticFailureTolerance: Annotated[int, "The same as `FailureTolerance`"]
+    Servers: Annotated[dict[str, ServerState], "The servers"]
+    Leader: Annotated[str, "The leader's ID"]
+    Voters: Annotated[list[str], "The IDs of the voting servers"]
+    ReadReplicas: NotRequired[Annotated[list[str], "The IDs of the read replicas; absent if there are none"]]
 
 
 class DatacenterUsage(TypedDict):
     """The number of nodes and services in a datacenter."""
 
-    Nodes: int
-    Services: int
-    ServiceInstances: int
-    ConnectServiceInstances: dict[str, int]
-    BillableServiceInstances: int
+    Nodes: Annotated[int, "The number of nodes"]
+    Services: Annotated[int, "The number of distinct service names"]
+    ServiceInstances: Annotated[int, "The number of service instances"]
+    ConnectServiceInstances: Annotated[
+        dict[str, int], "The number of proxies, gateways and Connect-native instances, by kind"
+    ]
+    BillableServiceInstances: Annotated[int, "The number of instances that are not proxies, gateways or servers"]
 
 
 class Usage(answers.RepeatedMeta):
     """Usage by datacenter."""
 
-    Usage: dict[str, DatacenterUsage]
+    Usage: Annotated[dict[str, DatacenterUsage], "The counts by datacenter"]
 
 
 class OperatorApi(StateFamily):
@@ -200,6 +204,7 @@ class OperatorApi(StateFamily):
         "Remove a server from the Raft configuration",
         by_servers("operator", "write"),
         query=("id", "address"),
+        parameters={"address": "The server's address, as IP:port"},
     )
     async def _remove_peer(self, request: ApiRequest) -> ApiResponse:
         node_id, address = request.params.get("id"), request.params.get("address")

@@ -1,10 +1,11 @@
 """/v1/operator/replication: the replication of config entries, intentions and resources from the primary datacenter."""
 
 from collections.abc import Awaitable, Callable
-from typing import Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import ALL, Need, Permission, Precheck, by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
@@ -15,48 +16,61 @@ from mesh.errors import InvalidRequest
 class LocalOverride(TypedDict):
     """A local entry or intention that is in effect in place of the primary's."""
 
-    Kind: str
-    Name: str
-    Source: str
-    Identical: bool
+    Kind: Annotated[str, "The config entry kind, or `resource`"]
+    Name: Annotated[str, "The entry's name, a resource's `kind/namespace/name`, or an intention's destination"]
+    Source: Annotated[str, "The source of a single intention, or empty for a whole entry"]
+    Identical: Annotated[bool, "True if the override has the same effect as the primary's version"]
 
 
 class RestrictionNotInEffect(TypedDict):
     """A deny or a security policy of the primary that local entries weaken or replace."""
 
-    Kind: str
-    Name: str
-    Text: str
+    Kind: Annotated[str, "The kind of the primary's entry"]
+    Name: Annotated[str, "The name of the primary's entry"]
+    Text: Annotated[str, "A description of the restriction and of what applies instead"]
 
 
 class ReplicationChange(TypedDict):
     """A change that turning on or resuming replication would make."""
 
-    Change: Literal["create", "update", "delete"]
-    Kind: str
-    Name: str
-    Source: str
-    Action: str
+    Change: Annotated[Literal["create", "update", "delete"], "`create`, `update` or `delete`"]
+    Kind: Annotated[str, "The config entry kind, `resource`, `token`, `policy` or `role`"]
+    Name: Annotated[
+        str,
+        "The object's name, a resource's `kind/namespace/name`, an intention's destination, or a token's accessor ID",
+    ]
+    Source: Annotated[str, "An intention's source; empty for other entries"]
+    Action: Annotated[str, "An intention's effect, such as `deny`; empty for other entries"]
 
 
 class EntryReplication(TypedDict):
     """The status of the replication of config entries. The time 0001-01-01 means never."""
 
-    Datacenter: str
-    PrimaryDatacenter: str
-    Enabled: bool
-    Disabled: bool
-    ReplicatedIndex: int
-    LagSeconds: float
-    LastSuccess: str
-    LastErrorMessage: str
-    Entries: int
-    DefaultIntentionPolicy: str
-    PrimaryDefaultIntentionPolicy: str
-    Overrides: list[LocalOverride]
-    HiddenRestrictions: list[RestrictionNotInEffect]
-    Changes: list[ReplicationChange]
-    Paused: str
+    Datacenter: Annotated[str, "This datacenter"]
+    PrimaryDatacenter: Annotated[str, "The primary datacenter, or empty if this is not a secondary"]
+    Enabled: Annotated[bool, "True if this datacenter replicates config entries, intentions and resources"]
+    Disabled: Annotated[
+        bool, "True if an operator has turned replication off; false also in a datacenter that has not opted in"
+    ]
+    ReplicatedIndex: Annotated[int, "The primary's Raft index of the last change that was received"]
+    LagSeconds: Annotated[
+        float, "The time since the entries were last known to be current; 0 while the primary responds on time"
+    ]
+    LastSuccess: Annotated[str, "The time of the primary's last complete response to the current leader"]
+    LastErrorMessage: Annotated[str, "The reason why replication fails, or empty while it works"]
+    Entries: Annotated[int, "The number of the primary's entries, including overridden ones"]
+    DefaultIntentionPolicy: Annotated[str, "This datacenter's default intention policy, which is not replicated"]
+    PrimaryDefaultIntentionPolicy: Annotated[str, "The primary's default intention policy, or empty if it is not known"]
+    Overrides: Annotated[
+        list[LocalOverride], "The local entries and intentions that are in effect in place of the primary's"
+    ]
+    HiddenRestrictions: Annotated[
+        list[RestrictionNotInEffect], "The primary's denies and security policies that local entries weaken or replace"
+    ]
+    Changes: Annotated[
+        list[ReplicationChange], "With `dry-run`: the changes that turning on or resuming replication would make"
+    ]
+    Paused: Annotated[str, "The reason why the replication of ACLs or config entries waits for an operator, or empty"]
 
 
 class EntryReplicationApi(Endpoints):
@@ -71,6 +85,9 @@ class EntryReplicationApi(Endpoints):
         "Read the status of the replication of config entries, with the local overrides",
         by_servers("operator", "read"),
         query=("brief",),
+        parameters={
+            "brief": (FLAG, "Report only the primary and whether replication is on, which needs no permission")
+        },
         answer=EntryReplication,
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:

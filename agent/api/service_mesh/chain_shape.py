@@ -1,7 +1,7 @@
 """Conversion of a compiled discovery chain to the JSON of /v1/discovery-chain."""
 
 import hashlib
-from typing import Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
@@ -17,37 +17,37 @@ from mesh.traffic.graph import Graph, Node, Overrides, Resolver, Target
 class ChainRoute(TypedDict):
     """A route or a weighted split, and the chain node that it leads to."""
 
-    Definition: dict[str, object]
-    Weight: NotRequired[float]
-    NextNode: str
+    Definition: Annotated[dict[str, object], "The route or split as configured"]
+    Weight: NotRequired[Annotated[float, "The percentage of traffic for a split"]]
+    NextNode: Annotated[str, "The key of the next node"]
 
 
 class ChainFailover(TypedDict):
     """The failover targets of a resolver."""
 
-    Targets: list[str]
-    Policy: NotRequired[dict[str, object]]
+    Targets: Annotated[list[str], "The targets, identified by ID"]
+    Policy: NotRequired[Annotated[dict[str, object], "The failover policy"]]
 
 
 class ChainResolver(TypedDict):
     """A resolver, which selects the target of a request."""
 
-    Default: NotRequired[bool]
-    ConnectTimeout: answers.Duration
-    RequestTimeout: NotRequired[answers.Nanoseconds]
-    Target: str
-    Failover: NotRequired[ChainFailover]
+    Default: NotRequired[Annotated[bool, "True if no config entry customizes it"]]
+    ConnectTimeout: Annotated[answers.Duration, "The timeout for opening a connection"]
+    RequestTimeout: NotRequired[Annotated[answers.Nanoseconds, "The timeout of a request"]]
+    Target: Annotated[str, "The ID of the primary target"]
+    Failover: NotRequired[Annotated[ChainFailover, "The targets to use when the primary one is unhealthy"]]
 
 
 class ChainNode(TypedDict):
     """A node of a discovery chain: a router, a splitter or a resolver."""
 
-    Type: Literal["router", "splitter", "resolver"]
+    Type: Annotated[Literal["router", "splitter", "resolver"], "The node type"]
     Name: str
-    Routes: NotRequired[list[ChainRoute]]
-    Splits: NotRequired[list[ChainRoute]]
-    Resolver: NotRequired[ChainResolver]
-    LoadBalancer: NotRequired[dict[str, object]]
+    Routes: NotRequired[Annotated[list[ChainRoute], "The routes of a router, in evaluation order"]]
+    Splits: NotRequired[Annotated[list[ChainRoute], "The splits of a splitter"]]
+    Resolver: NotRequired[Annotated[ChainResolver, "The settings of a resolver"]]
+    LoadBalancer: NotRequired[Annotated[dict[str, object], "The load balancing policy"]]
 
 
 class ChainTarget(TypedDict):
@@ -55,19 +55,19 @@ class ChainTarget(TypedDict):
 
     ID: str
     Service: str
-    ServiceSubset: NotRequired[str]
+    ServiceSubset: NotRequired[Annotated[str, "The name of the subset"]]
     Namespace: str
     Partition: str
     Datacenter: NotRequired[str]
     Peer: NotRequired[str]
     MeshGateway: answers.MeshGateway
-    Subset: dict[str, object]
-    TransparentProxy: answers.TransparentProxy
-    ConnectTimeout: answers.Duration
-    External: NotRequired[bool]
-    SNI: NotRequired[str]
+    Subset: Annotated[dict[str, object], "The definition of the subset"]
+    TransparentProxy: Annotated[answers.TransparentProxy, "The settings of transparent mode"]
+    ConnectTimeout: Annotated[answers.Duration, "The timeout for opening a connection"]
+    External: NotRequired[Annotated[bool, "True if the service has an external SNI"]]
+    SNI: NotRequired[Annotated[str, "The TLS server name"]]
     Name: NotRequired[str]
-    PrioritizeByLocality: NotRequired[dict[str, object]]
+    PrioritizeByLocality: NotRequired[Annotated[dict[str, object], "The locality-aware routing setting"]]
 
 
 class DiscoveryChain(TypedDict):
@@ -77,21 +77,21 @@ class DiscoveryChain(TypedDict):
     Namespace: str
     Partition: str
     Datacenter: str
-    CustomizationHash: NotRequired[str]
-    Default: NotRequired[bool]
+    CustomizationHash: NotRequired[Annotated[str, "A hash of the overrides that affected the chain"]]
+    Default: NotRequired[Annotated[bool, "True if no config entry customizes it"]]
     Protocol: str
-    ServiceMeta: NotRequired[dict[str, str]]
-    StartNode: str
-    Nodes: dict[str, ChainNode]
-    Targets: dict[str, ChainTarget]
-    AutoVirtualIPs: list[str] | None
-    ManualVirtualIPs: list[str] | None
+    ServiceMeta: NotRequired[Annotated[dict[str, str], "The metadata of the service-defaults entry"]]
+    StartNode: Annotated[str, "The key of the first node in `Nodes`"]
+    Nodes: Annotated[dict[str, ChainNode], "The routers, splitters and resolvers, by key"]
+    Targets: Annotated[dict[str, ChainTarget], "The targets, identified by ID"]
+    AutoVirtualIPs: Annotated[list[str] | None, "The service's automatically assigned virtual IPs"]
+    ManualVirtualIPs: Annotated[list[str] | None, "The service's manually assigned virtual IPs"]
 
 
 class DiscoveryChainAnswer(TypedDict):
     """The response of /v1/discovery-chain."""
 
-    Chain: DiscoveryChain
+    Chain: Annotated[DiscoveryChain, "The compiled chain"]
 
 
 def chain_shape(

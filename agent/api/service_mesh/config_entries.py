@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Never, TypedDict
+from typing import Annotated, Never, TypedDict
 
 from agent.analysis.policy_findings import PolicyChecks
 from agent.analysis.workloads import MemberTags
@@ -40,7 +40,7 @@ _NO_NAME = "Must provide both a kind and name to delete"
 class EntryName(TypedDict):
     """The name of a config entry. For a resource, the name is `kind/namespace/name`."""
 
-    Kind: str
+    Kind: Annotated[str, "The kind of the resource or config entry"]
     Name: str
     ModifyIndex: int
 

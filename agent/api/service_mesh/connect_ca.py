@@ -1,12 +1,13 @@
 """/v1/connect/ca: the root certificates and configuration of the service mesh CA."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import ca_roots_shape
+from agent.api.query_descriptions import FLAG
 from agent.http.permission import ANYBODY, Precheck, by_servers
 from agent.http.request import READ, Answer, ApiRequest, ApiResponse, empty_response, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
@@ -27,10 +28,10 @@ _PEM_TYPE = "application/pem-certificate-chain"  # RFC 8555 section 9.1
 class CaConfiguration(TypedDict):
     """The configuration of the service mesh CA."""
 
-    Provider: str
-    Config: dict[str, str | int | float]
-    State: None
-    ForceWithoutCrossSigning: bool
+    Provider: Annotated[str, "The CA provider"]
+    Config: Annotated[dict[str, str | int | float], "The provider's settings"]
+    State: Annotated[None, "Always null"]
+    ForceWithoutCrossSigning: Annotated[bool, "True to allow a root rotation without cross-signing"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -98,6 +99,7 @@ class ConnectCaApi(StateFamily):
         "List the trusted CA root certificates",
         ANYBODY,
         query=(*READ, "pem"),
+        parameters={"pem": (FLAG, "Return the certificates in PEM format")},
         answer=answers.CaRoots,
         others=(Answer(content_type=_PEM_TYPE, when="With `pem`"),),
     )
@@ -117,13 +119,16 @@ class ConnectCaApi(StateFamily):
 class CaSigningRequest(TypedDict):
     """A request for an intermediate certificate."""
 
-    CSR: answers.Pem
+    CSR: Annotated[answers.Pem, "The certificate signing request"]
 
 
 class CaChange(TypedDict):
     """The progress of a change to the trusted roots."""
 
-    Waiting: dict[str, str]
+    Waiting: Annotated[
+        dict[str, str],
+        "The reason for each node that is not ready. Repeat the request until it is empty; the change is then made.",
+    ]
 
 
 class CaRootsApi(Endpoints):

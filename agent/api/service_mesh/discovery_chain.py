@@ -59,6 +59,7 @@ class DiscoveryChainApi(StateFamily):
         "Read the effective routes, subsets and policies of a service, with their sources",
         by_agent("service", "read", ":service"),
         query=(*READ, "caller-namespace"),
+        parameters={"caller-namespace": "Show the configuration for callers in this namespace"},
         answer=Routing,
     )
     async def _get_routing(self, request: ApiRequest) -> ApiResponse:

@@ -1,6 +1,6 @@
 """/v1/gateways: the status of gateways and their routes, in all three APIs."""
 
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 from msgspec.structs import replace
 
@@ -18,44 +18,46 @@ from mesh.traffic.sources import Source
 class StatusCondition(TypedDict):
     """A status condition of a gateway, a listener or a route."""
 
-    Type: str
-    Status: bool
-    Reason: str
-    Message: str
-    Subject: str
-    Problem: bool
+    Type: Annotated[str, "The condition's type, such as `Accepted`, `ResolvedRefs` or `Programmed`"]
+    Status: Annotated[bool, "True if the condition holds"]
+    Reason: Annotated[str, "The cause, as one word"]
+    Message: Annotated[str, "The cause, as a sentence"]
+    Subject: Annotated[str, "The listener or the parent that the condition is about; empty for the whole resource"]
+    Problem: Annotated[bool, "True if the condition is the one that `Problems` reports for its cause"]
 
 
 class ListenerOverview(TypedDict):
     """A listener that gateway instances serve."""
 
     Name: str
-    Port: int
-    Protocol: str
-    Hostnames: list[str]
+    Port: Annotated[int, "The port that clients call"]
+    Protocol: Annotated[str, "`http`, `https`, `tls` or `tcp`"]
+    Hostnames: Annotated[list[str], "The host names that the listener serves; empty for all"]
 
 
 class GatewayInstance(TypedDict):
     """An instance of a gateway service."""
 
     Node: str
-    ServiceID: str
-    Address: str
-    Health: str
+    ServiceID: Annotated[str, "The ID of the gateway's service"]
+    Address: Annotated[str, "The instance's address"]
+    Health: Annotated[str, "The worst status of the instance's checks"]
 
 
 class ResourceStatus(TypedDict):
     """The status of a gateway, a route or a certificate."""
 
-    Kind: str
-    Namespace: str
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Namespace: Annotated[str, "The resource's namespace; empty for a config entry"]
     Name: str
-    Conditions: list[StatusCondition]
-    Problems: list[str]
-    Listeners: list[ListenerOverview]
-    AttachedRoutes: dict[str, int]
-    SupportedKinds: dict[str, list[str]]
-    Instances: list[GatewayInstance]
+    Conditions: Annotated[
+        list[StatusCondition], "The status conditions, with the types and reasons of the resource's API"
+    ]
+    Problems: Annotated[list[str], "One line for each cause of a failed condition"]
+    Listeners: Annotated[list[ListenerOverview], "The valid listeners of a gateway"]
+    AttachedRoutes: Annotated[dict[str, int], "The number of routes, by listener"]
+    SupportedKinds: Annotated[dict[str, list[str]], "The kinds of routes that can attach, by listener"]
+    Instances: Annotated[list[GatewayInstance], "The instances that serve a gateway"]
 
 
 class GatewayStatusApi(StateFamily):

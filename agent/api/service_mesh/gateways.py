@@ -1,7 +1,7 @@
 """Endpoints that show which services each gateway serves, based on the config entries of gateways and routes."""
 
 from collections.abc import Iterable
-from typing import NotRequired, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 from agent.api.common import answers
 from agent.api.common.endpoints import route
@@ -58,17 +58,17 @@ class GatewayNamed(TypedDict):
 class GatewayService(TypedDict):
     """A service that a gateway serves."""
 
-    Gateway: GatewayNamed
+    Gateway: Annotated[GatewayNamed, "The gateway"]
     Service: GatewayNamed
-    GatewayKind: str
+    GatewayKind: Annotated[str, "`ingress-gateway`, `api-gateway` or `terminating-gateway`"]
     Port: NotRequired[int]
     Protocol: NotRequired[str]
-    Hosts: NotRequired[list[str]]
-    CAFile: NotRequired[str]
-    CertFile: NotRequired[str]
-    KeyFile: NotRequired[str]
-    SNI: NotRequired[str]
-    FromWildcard: NotRequired[bool]
+    Hosts: NotRequired[Annotated[list[str], "The host names of an ingress listener"]]
+    CAFile: NotRequired[Annotated[str, "The CA file that verifies the service"]]
+    CertFile: NotRequired[Annotated[str, "The client certificate file"]]
+    KeyFile: NotRequired[Annotated[str, "The client key file"]]
+    SNI: NotRequired[Annotated[str, "The TLS server name"]]
+    FromWildcard: NotRequired[Annotated[bool, "True if the gateway's entry matches the service with `*`"]]
     CreateIndex: int
     ModifyIndex: int
 
@@ -76,7 +76,7 @@ class GatewayService(TypedDict):
 class ExportConsumers(TypedDict):
     """The consumers of an exported service."""
 
-    Peers: list[str]
+    Peers: Annotated[list[str], "The names of the peers"]
 
 
 class ImportedService(TypedDict):
@@ -90,7 +90,7 @@ class ExportedService(TypedDict):
     """A service that is exported to other clusters."""
 
     Service: str
-    Consumers: ExportConsumers
+    Consumers: Annotated[ExportConsumers, "The clusters that may use the service"]
 
 
 def _link_shape(link: GatewayLink) -> JsonObject:

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TypedDict, cast
+from typing import Annotated, TypedDict, cast
 
 from msgspec.structs import replace
 
@@ -48,7 +48,7 @@ _FIELDS = (
 class IntentionCheck(TypedDict):
     """The result of checking a connection against the intentions."""
 
-    Allowed: bool
+    Allowed: Annotated[bool, "True if the connection is allowed"]
 
 
 def _deny_intention(rights: Rights, request: ApiRequest) -> None:
@@ -123,6 +123,7 @@ class IntentionsApi(StateFamily):
         "Check whether intentions allow a connection from the source to the destination",
         by_servers("service", "read"),
         query=(*READ, *_PAIR, "source-type"),
+        parameters={"source-type": "`consul`"},
         answer=IntentionCheck,
     )
     async def _check(self, request: ApiRequest) -> ApiResponse:
@@ -160,6 +161,7 @@ class IntentionsApi(StateFamily):
         "List the intentions that match each name, highest precedence first",
         by_servers("intention", "read"),
         query=(*READ, "by", "name"),
+        parameters={"by": "Match `name` against the `source` or the `destination` of intentions"},
         answer=dict[str, list[answers.Intention]],
     )
     async def _match(self, request: ApiRequest) -> ApiResponse:

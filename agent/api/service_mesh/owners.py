@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Sequence
-from typing import Final, Literal, NamedTuple, TypedDict
+from typing import Annotated, Final, Literal, NamedTuple, TypedDict
 
 import msgspec
 import trio
@@ -38,18 +38,22 @@ _QUERIES: Final = tuple(ListConfigEntries(kind) for kind in (*sorted(CONFIG_KIND
 class OwnedEntry(TypedDict):
     """A resource or a config entry that has an owner."""
 
-    Kind: str
-    Name: str
+    Kind: Annotated[str, "The kind of the config entry, or `resource`"]
+    Name: Annotated[str, "The name of the config entry, or `kind/namespace/name` of a resource"]
     Meta: dict[str, str]
-    Notes: list[str]
+    Notes: Annotated[list[str], "Warnings, such as settings that have no effect"]
 
 
 class OwnedResult(TypedDict):
     """The outcome of one change."""
 
-    Result: Result
-    Message: str
-    Notes: list[str]
+    Result: Annotated[
+        Result,
+        "`applied`; `invalid` on its own; in `conflict` with other entries; `owned` by another owner; or "
+        "`postponed`, to be sent again",
+    ]
+    Message: Annotated[str, "The reason for a rejection"]
+    Notes: Annotated[list[str], "Warnings, such as settings that have no effect"]
 
 
 class OwnedChange(msgspec.Struct, frozen=True, rename="pascal", forbid_unknown_fields=True):

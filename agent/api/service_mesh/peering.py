@@ -1,7 +1,7 @@
 """/v1/peering: tokens, and the peerings with other clusters."""
 
 import contextlib
-from typing import Final, NotRequired, TypedDict
+from typing import Annotated, Final, NotRequired, TypedDict
 
 import trio
 
@@ -36,7 +36,7 @@ _ESTABLISH_FIELDS: Final = ("PeerName", "PeeringToken", "Partition", "Meta")
 class GeneratedToken(TypedDict):
     """A peering token."""
 
-    PeeringToken: str
+    PeeringToken: Annotated[str, "The token for the other cluster; it is a secret, and works once"]
 
 
 class Established(TypedDict):
@@ -52,11 +52,11 @@ class ExportedName(TypedDict):
 class PeeringStream(TypedDict):
     """The status of the stream with a peer."""
 
-    ImportedServices: list[str]
-    ExportedServices: list[str]
-    LastHeartbeat: answers.Time | None
-    LastReceive: answers.Time | None
-    LastSend: answers.Time | None
+    ImportedServices: Annotated[list[str], "The services that the peer exports to this cluster"]
+    ExportedServices: Annotated[list[str], "The services that this cluster exports to the peer"]
+    LastHeartbeat: Annotated[answers.Time | None, "The time at which the leader last received a heartbeat"]
+    LastReceive: Annotated[answers.Time | None, "The time at which the leader last received an update"]
+    LastSend: Annotated[answers.Time | None, "The time at which the leader last sent an update"]
 
 
 class PeeringRemote(TypedDict):
@@ -70,17 +70,19 @@ class PeeringRow(TypedDict):
     """A peering with another cluster."""
 
     ID: str
-    Name: str
-    State: PeeringState
-    Problem: NotRequired[str]
-    DeletedAt: NotRequired[answers.Time]
+    Name: Annotated[str, "This cluster's name for the peer"]
+    State: Annotated[PeeringState, "`PENDING`, `ESTABLISHING`, `ACTIVE`, `FAILING`, `DELETING` or `TERMINATED`"]
+    Problem: NotRequired[
+        Annotated[str, "The reason why the peering is failing, or why something that the peer exports was skipped"]
+    ]
+    DeletedAt: NotRequired[Annotated[answers.Time, "The time at which the peering was deleted"]]
     Meta: NotRequired[dict[str, str]]
-    PeerID: NotRequired[str]
-    PeerCAPems: NotRequired[list[str]]
-    PeerServerName: NotRequired[str]
-    PeerServerAddresses: NotRequired[list[str]]
-    StreamStatus: PeeringStream
-    Remote: PeeringRemote
+    PeerID: NotRequired[Annotated[str, "The peer's ID for the peering"]]
+    PeerCAPems: NotRequired[Annotated[list[str], "The peer's CA roots"]]
+    PeerServerName: NotRequired[Annotated[str, "The SNI of connections to the peer; only on the dialing side"]]
+    PeerServerAddresses: NotRequired[Annotated[list[str], "The addresses that are dialed; only on the dialing side"]]
+    StreamStatus: Annotated[PeeringStream, "The status of the stream"]
+    Remote: Annotated[PeeringRemote, "The location of the peer"]
     CreateIndex: int
     ModifyIndex: int
 

@@ -1,10 +1,8 @@
 """/v1/resources: batches of Istio resources, Gateway API resources and config entries."""
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import pairwise
-from typing import Final, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Final, Literal, NotRequired, TypeAlias, TypedDict
 
 import trio
 from msgspec.structs import replace
@@ -28,6 +26,7 @@ from agent.analysis.workloads import MemberTags
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily, filtered_header
 from agent.api.common.warnings import log_notices
+from agent.api.query_descriptions import FLAG, TEXTS
 from agent.api.service_mesh.resource_writes import LARGE_READS, packed_within_limit, stored_by_name
 from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.certificate_check import require_stored_key
@@ -48,7 +47,7 @@ from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
 from mesh.acl.entries import require_write
-from mesh.errors import Code, ConfigError, InvalidRequest, NotFound, PermissionDenied, Refused
+from mesh.errors import Code, ConfigError, InvalidRequest, NotFound, PermissionDenied, Position, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.gateways.resource_access import may_manage, may_manage_service, require_operator, require_resources
 from mesh.model.command import EntriesApply
@@ -74,31 +73,31 @@ _CHANGED_MEANWHILE: Final = Answer(shape=bool, when="With `cas`: false if a reso
 class AppliedResource(TypedDict):
     """The outcome for one applied or deleted resource."""
 
-    Kind: str
-    Namespace: NotRequired[str]
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Namespace: NotRequired[Annotated[str, "The resource's namespace"]]
     Name: str
-    Change: Change
-    Notes: list[str]
+    Change: Annotated[Change, "The effect of the request on the resource"]
+    Notes: Annotated[list[str], "Warnings, such as settings that have no effect"]
 
 
 class AppliedResources(TypedDict):
     """The outcomes for all resources in a request."""
 
-    Resources: list[AppliedResource]
-    LeftOut: list[str]
-    Skipped: list[str]
+    Resources: Annotated[list[AppliedResource], "The outcome for each resource"]
+    LeftOut: Annotated[list[str], "The errors of the resources that `warn-only` skipped"]
+    Skipped: Annotated[list[str], "A note for each document of a built-in Kubernetes kind, which is not applied"]
 
 
 class StoredResource(TypedDict):
     """A stored resource, with its original manifest and notes on its effect."""
 
-    Kind: str
-    Namespace: str
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Namespace: Annotated[str, "The resource's namespace"]
     Name: str
-    Source: str
-    Owner: NotRequired[str]
-    Replicated: NotRequired[bool]
-    Notes: list[str]
+    Source: Annotated[str, "The manifest as it was submitted"]
+    Owner: NotRequired[Annotated[str, "The owner, such as `kubernetes/NAME`, if the resource was not applied directly"]]
+    Replicated: NotRequired[Annotated[bool, "True if the resource was applied in the primary datacenter"]]
+    Notes: Annotated[list[str], "Warnings, such as settings that have no effect"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -106,44 +105,54 @@ class StoredResource(TypedDict):
 class AnalysisFinding(TypedDict):
     """A configuration problem found by analysis."""
 
-    Code: str
-    Subject: str
-    Text: str
-    Advice: str
+    Code: Annotated[str, "The identifier of the problem type"]
+    Subject: Annotated[str, "The affected resource or service"]
+    Text: Annotated[str, "A description of the problem"]
+    Advice: Annotated[str, "A suggested fix"]
 
 
 class PassedRule(TypedDict):
     """A routing rule that did not match, with the reason for each of its match conditions."""
 
-    Rule: str
-    Why: list[str]
+    Rule: Annotated[str, "The name of the routing rule; empty if none matches"]
+    Why: Annotated[list[str], "The reason why each match condition failed"]
 
 
 class RequestExplanation(TypedDict):
     """An explanation of how a request would be routed and authorized."""
 
-    Caller: str
+    Caller: Annotated[str, "The name of the calling service, or of the gateway that receives the URL"]
     Protocol: str
-    PortName: str
-    PortNumbers: tuple[int, ...]
-    OtherPorts: tuple[str, ...]
-    Listeners: tuple[str, ...]
-    DefinedBy: list[str]
-    SaidBy: list[str]
-    Skipped: list[PassedRule]
-    Passed: list[PassedRule]
-    Rule: str
-    Action: str
-    Extras: list[str]
-    Destinations: tuple[Destination, ...]
-    Allowed: bool
-    Status: int
-    DecidedBy: str
-    Reason: str
-    Responses: tuple[LocalResponse, ...]
-    Problems: tuple[str, ...]
-    Service: str
-    RemotePaths: tuple[RemotePath, ...]
+    PortName: Annotated[str, "The name of the port that is called; empty if it has none"]
+    PortNumbers: Annotated[tuple[int, ...], "The numbers of that port, as far as they are known"]
+    OtherPorts: Annotated[tuple[str, ...], "The names of the service's other ports"]
+    Listeners: Annotated[tuple[str, ...], "The listeners of the caller's sidecars that accept the request, by host"]
+    DefinedBy: Annotated[list[str], "The resources and config entries that define the routing"]
+    SaidBy: Annotated[list[str], "The older name of `DefinedBy`"]
+    Skipped: Annotated[list[PassedRule], "The rules that were evaluated and did not match"]
+    Passed: Annotated[list[PassedRule], "The older name of `Skipped`"]
+    Rule: Annotated[str, "The name of the routing rule; empty if none matches"]
+    Action: Annotated[str, "The action of the matching rule"]
+    Extras: Annotated[list[str], "The rule's other settings, such as retries and timeouts"]
+    Destinations: Annotated[tuple[Destination, ...], "The targets that can receive the request"]
+    Allowed: Annotated[bool, "True if the destination's sidecar allows the request"]
+    Status: Annotated[
+        int,
+        "The status from the destination's sidecar; 200 if it forwards, 0 if the token may not read "
+        "intentions or it was not evaluated",
+    ]
+    DecidedBy: Annotated[str, "The intention, policy or default that decides"]
+    Reason: Annotated[str, "An explanation of the authorization decision"]
+    Responses: Annotated[
+        tuple[LocalResponse, ...],
+        "The responses from the caller's own sidecar: a redirect, a direct response, an abort, a CORS preflight or 404",
+    ]
+    Problems: Annotated[tuple[str, ...], "The failed status conditions of that gateway and its route"]
+    Service: Annotated[str, "The called service, such as `api`, `api@dc2` or `api@peer=east`"]
+    RemotePaths: Annotated[
+        tuple[RemotePath, ...],
+        "The hops to each service in another cluster that can receive the request, or from a caller in one",
+    ]
 
 
 _WRITE_PRECHECK = Precheck(("mesh", "service", "intention"), lambda rights, _: rights.require("mesh", "write"))
@@ -183,6 +192,7 @@ class ResourcesApi(StateFamily):
         precheck=_WRITE_PRECHECK,
         body_bytes_max=TEXT_BYTES_MAX,
         query=("dry-run", "warn-only", "cas"),
+        parameters={"warn-only": (FLAG, "Skip and report invalid resources, and apply the rest")},
         body=(),
         answer=AppliedResources,
         others=(_CHANGED_MEANWHILE,),
@@ -295,6 +305,14 @@ class ResourcesApi(StateFamily):
         by_handler("mesh", "read"),
         body_bytes_max=TEXT_BYTES_MAX,
         query=("source", "destination", "method", "path", "header", "port", "sni", "url", "client"),
+        parameters={
+            "path": "The request path, with its query string",
+            "header": (TEXTS, "A request header, as `name:value`; repeatable"),
+            "port": "The name or number of the service's port",
+            "sni": "The server name of a TLS connection",
+            "url": "The URL of a request that enters through a gateway, in place of `destination` and `path`",
+            "client": "The IP address from which that request comes",
+        },
         body=(),
         answer=RequestExplanation,
     )
@@ -615,15 +633,13 @@ def _written(changes: Iterable[tuple[Accepted, Change]]) -> tuple[ConfigEntry, .
 
 
 def _located(error: Refused, changes: Iterable[tuple[Accepted, Change]]) -> InvalidRequest:
-    """Return a conflict as a client error, with the line of the first changed document that the message names."""
-    words = re.findall(r"[\w./-]*\w", str(error))
+    """Return a conflict as a client error, with the line of the first changed document that concerns its subject."""
     changed = [accepted for accepted, change in changes if change in ("created", "changed")]
-    by_name = {one.name: one for one in changed}
-    by_service = {one.entry.name.rpartition("/")[2]: one for one in reversed(changed)}
-    named = [by_name[name] for name in map(" ".join, pairwise(words)) if name in by_name]
-    named += [by_service[word] for word in words if word in by_service]
-    culprits = named or changed
-    return InvalidRequest(f"line {culprits[0].line} column 1: {error}" if culprits else str(error))
+    if not changed:
+        return InvalidRequest(str(error))
+    subjects = {name: one for one in reversed(changed) for name in (fold(one.entry.name), *one.services)}
+    position = Position(next((subjects[name] for name in error.subjects if name in subjects), changed[0]).line)
+    return InvalidRequest(f"{position}: {error}", position=position)
 
 
 def _only_relaxes_mtls(accepted: Accepted, change: Change) -> bool:
