@@ -12,7 +12,7 @@ import httpx
 
 from agent.migrate.cluster import ApiError, Cluster, Params
 from mesh.acl.secrets import HIDDEN
-from mesh.errors import PermissionDenied, ProtocolError
+from mesh.errors import Code, PermissionDenied, ProtocolError
 from mesh.migrate.consul import objects
 from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Body, Item, Kind
 from mesh.migrate.consul.json_array import array_objects
@@ -26,7 +26,6 @@ Permissions = tuple[int, ...]
 """The ModifyIndex of a token and of its roles and policies. It differs after any change to the token's permissions."""
 
 ACLS_DISABLED: Final = 401
-CONNECT_DISABLED: Final = "Connect must be enabled"  # in the body of an error
 INTENTIONS_PATH: Final = "/v1/connect/intentions"
 ABSENT_KEY: Final = f"{MIRROR_KEY_PREFIX}absent"  # its 404 has the index of the whole store, without a scan of it
 _BLOCK_CHARS: Final = 1 << 18
@@ -127,8 +126,8 @@ def read_entries(cluster: Cluster, kind: str, missing: set[str] | None = None) -
                 yield item
             intentions = [one for one in intentions if one.get("ID")]  # the others come from entries
         except ApiError as error:
-            needs_enterprise = kind in _ENTERPRISE_KINDS and "enterprise" in error.body.lower()
-            if "invalid config entry kind" not in error.body and not needs_enterprise:
+            needs_enterprise = kind in _ENTERPRISE_KINDS and error.code == Code.ENTERPRISE_ONLY
+            if error.code != Code.UNKNOWN_KIND and not needs_enterprise:
                 raise
             missing.add(kind)
     yield from (item for item in objects.intention_items(intentions, index) if item.name.lower() not in names)
@@ -139,7 +138,7 @@ def _intentions(consul: Cluster) -> tuple[list[Body], int]:
     try:
         response = consul.call("GET", INTENTIONS_PATH)
     except ApiError as error:
-        if CONNECT_DISABLED not in error.body:
+        if error.code != Code.CONNECT_DISABLED:
             raise
         return [], 0
     return consul.decoded(response, list[Body]), _index_of(response)
@@ -150,7 +149,7 @@ def read_index(consul: Cluster, path: str, params: Params) -> int:
     try:
         return _index_of(consul.call("GET", path, None, params, accept=(ACLS_DISABLED, 404)))
     except ApiError as error:
-        if CONNECT_DISABLED not in error.body:
+        if error.code != Code.CONNECT_DISABLED:
             raise
         return 0
 
@@ -256,7 +255,7 @@ def _acl_object(cluster: Cluster, kind: Kind, name: str) -> Body | None:
     try:
         return cluster.get(f"/v1/acl/{kind}/{quote(name, safe='')}", Body)
     except ApiError as error:
-        if error.status != 404 and "ACL not found" not in error.body:
+        if error.status != 404 and error.code not in (Code.UNKNOWN_TOKEN, Code.ACL_OBJECT_NOT_FOUND):
             raise
     require_readable(cluster)  # the response is the same if the client's own token was deleted
     return None

@@ -2,7 +2,6 @@
 
 import difflib
 import json
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar, cast
 
@@ -31,7 +30,6 @@ from mesh.traffic.external_hosts import is_external
 F = TypeVar("F", bound=Callable[..., object])
 
 _JUDGING_S_MAX = 600.0  # an agent needs minutes to validate ten thousand resources
-_LOCATED = re.compile(r"line (\d+) column 1: (.*)")  # a conflict that only the agent can find
 _COLUMNS = ("Kind", "Namespace", "Name", "State")
 _DELETED_TOGETHER = 1000
 _DIFFERENT = 2  # exit status when `diff` finds changes or `analyze` finds problems
@@ -453,8 +451,9 @@ def _put(api: Api, reading: Reading, flags: dict[str, str], accept: Sequence[int
     try:
         response = api.attempt("PUT", "/v1/resources", flags, body=_body(reading), accept=accept)
     except CallFailed as error:
-        found = _LOCATED.fullmatch(error.body) if isinstance(error, ErrorResponse) else None
-        api.fail(f"{_place_in_files(reading, int(found[1]))}: {found[2]}" if found else str(error))
+        if isinstance(error, ErrorResponse) and (position := error.position):  # a conflict that only the agent can find
+            api.fail(f"{_place_in_files(reading, position.line)}: {error.body.removeprefix(f'{position}: ')}")
+        api.fail(str(error))
     return cast(Json, response.json()) if response.is_success else None
 
 

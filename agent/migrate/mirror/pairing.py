@@ -7,8 +7,8 @@ import msgspec
 
 from agent.migrate.cluster import ApiError, Cluster
 from agent.migrate.defaults import consul_acl_default, mesh_acl_default
-from agent.migrate.source import CONNECT_DISABLED, Permissions, require_readable, require_same_permissions
-from mesh.errors import Refused
+from agent.migrate.source import Permissions, require_readable, require_same_permissions
+from mesh.errors import Code, Refused
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX, Body
 
 _SOURCE_PATH: Final = f"/v1/kv/{MIRROR_KEY_PREFIX}source"
@@ -36,7 +36,7 @@ def roots_of(cluster: Cluster) -> Roots:
     try:
         return cluster.get("/v1/connect/ca/roots", Roots)
     except ApiError as error:
-        if CONNECT_DISABLED in error.body:
+        if error.code == Code.CONNECT_DISABLED:
             return Roots()
         raise
 
