@@ -80,6 +80,7 @@ nav:
           - how-to/authorization-policies.md
           - how-to/namespaces.md
           - how-to/jwt.md
+          - how-to/external-authorization.md
           - how-to/enable-acls.md
           - how-to/acl-tokens.md
           - how-to/team-routes.md

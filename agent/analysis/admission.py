@@ -24,7 +24,7 @@ from mesh.names import ServiceRef
 from mesh.proxy.sidecar_config import InboundListener
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
-from mesh.proxyconfig.listener import AuthorizationConfig
+from mesh.proxyconfig.listener import authorization_config
 from mesh.proxyconfig.proxy_defaults import with_defaults
 
 BY_DEFAULT = "the default policy (no intention matches)"
@@ -42,7 +42,9 @@ class Admission(msgspec.Struct, frozen=True):
     reason: str = ""
 
     def with_remark(self, remark: str) -> "Admission":
-        """Return the decision with a remark in parentheses."""
+        """Return the decision with a remark in parentheses, unless that is empty."""
+        if not remark:
+            return self
         return Admission(self.status, f"{self.by} ({remark})", f"{self.reason} ({remark})")
 
 
@@ -134,14 +136,14 @@ class InboundSidecar:
         self, caller: ServiceRef, head: RequestHead, rendered: "_Rendered", fetchable: Container[KeySource]
     ) -> Admission:
         listener = rendered.listener
-        config = AuthorizationConfig(self._service, listener.intentions, listener.default_allow, listener.audit)
+        config = authorization_config(self._service, listener, self._facts.config.policies.ext_authz)
         call, failures = await filtered(config, caller, head, rendered.issuers, fetchable)
         rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return rejection
         assert call.verdict is not None
         decision = self._described(call.verdict, caller)
-        return decision.with_remark(problem) if problem and decision.status != 200 else decision
+        return decision.with_remark("; ".join(call.notes) if decision.status == 200 else problem)
 
     def _policy(self, listener: InboundListener) -> Policy:
         return Policy(

@@ -155,6 +155,9 @@ def _describe_mesh_wide(config: EffectiveConfig) -> Iterator[str]:
         for name, value in _settings(msgspec.to_builtins(replace(workload, source=None, services=()))):
             named = f" named {', '.join(workload.services)}" if workload.services else ""
             yield f"sidecars of {_describe_selector(labels)}{named}: {name} {value}"
+    for provider in found.ext_authz:
+        settings = _settings(msgspec.to_builtins(provider))
+        yield from (f"authorization provider {provider.name}: {name} {value}" for name, value in settings)
     for policy in found.policies:
         yield from _policy(policy)
     for one in found.outside:
@@ -169,7 +172,7 @@ def _describe_selector(labels: Mapping[str, str]) -> str:
 def _policy(policy: AccessPolicy) -> Iterator[str]:
     selected = ", ".join(policy.services) or _describe_selector(policy.labels)
     subject = f"{'a dry-run' if policy.dry_run else 'a'} policy for {selected}"
-    verb = "allows" if policy.action == "allow" else "denies"
+    verb = f"asks {policy.provider} about" if policy.provider else "allows" if policy.action == "allow" else "denies"
     for rule in policy.rules:
         callers = " or ".join(map(_callers, rule.callers)) or "any caller"
         requests = "; or ".join(_lists(one.values) or "every request" for one in rule.conditions)

@@ -49,9 +49,10 @@ async def filtered(
 ) -> tuple[Call, list[str]]:
     """Pass a request through a listener's filters. Also return a message for each key that could not be fetched."""
     access, call = _Access(http=True), Call(AnyConnection(caller), head, 0.0)
+    access.ext_authz = config.ext_authz
     access.compile_policy(config)
     access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, fetchable)
-    explain_filters(listener_filters(access, None), call)
+    explain_filters(listener_filters(access, None, None), call)
     return call, failures
 
 

@@ -40,7 +40,7 @@ from mesh.names import ServiceRef
 from mesh.proxy.forwarded import ForwardedHeaders, Peer, UnderscoreInName
 from mesh.proxy.sidecar_config import FilterChain, OutboundListener, TargetConfig
 from mesh.proxyconfig.gateway import listener_issuers
-from mesh.proxyconfig.listener import AuthorizationConfig
+from mesh.proxyconfig.listener import authorization_config
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget
@@ -120,10 +120,10 @@ async def explain_url(
     reports, here = await reports_of(choice, own.service, located, gather), entry.view.facts.surroundings
     renders = {name: _render(one.chain, located, here) for name, one in by_name.items() if one.chain is not None}
     destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, renders)
-    if decided:
-        admission = strictest(decided).admission
-    else:
-        admission = direct_admission(choice.shares, calls) or admission
+    onward = strictest(decided).admission if decided else direct_admission(choice.shares, calls)
+    if onward is not None:  # a condition of the gateway's approval still holds
+        is_conditional = onward.status == admission.status == 200 and admission != _ACCEPTED
+        admission = replace(onward, reason=f"{admission.reason}, and {onward.reason}") if is_conditional else onward
     return Explanation(
         "http" if is_http else "tls" if url.is_tls else "tcp",
         entry.addresses,
@@ -192,7 +192,7 @@ async def _enter(
             403, f"the TLS handshake fails, because {entry.members[0].label} {needs} the mesh's mTLS"
         )
     is_http, name = chain.protocol == "http", entry.view.name
-    client, problem = caller or ServiceRef(""), ""
+    client, problem, notes = caller or ServiceRef(""), "", ""
     if is_http:
         forwarded = ForwardedHeaders(listener.edge, "https" if url.is_tls else "http", listener.port)
         try:
@@ -205,17 +205,17 @@ async def _enter(
         except UnderscoreInName as error:
             return head, _rejected(400, f"the header name {error} has an underscore")
         issuers = listener_issuers(entry.view.facts, entry.members[0].listener, chain.route_claims, [])
-        config = AuthorizationConfig(name, chain.intentions, chain.default_allow, route_claims=chain.route_claims)
+        config = authorization_config(name, chain, entry.view.rendered.config.ext_authz)
         call, failures = await filtered(config, client, head, issuers, fetchable)
         rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return head, rejection
         assert call.verdict is not None
-        head, verdict = call.request, call.verdict
+        head, verdict, notes = call.request, call.verdict, "; ".join(call.notes)
     else:
         verdict = Policy(chain.intentions, default_allow=chain.default_allow, service=name).connection(client)
     if verdict.allowed:
-        return head, _ACCEPTED
+        return head, _ACCEPTED.with_remark(notes)
     if caller is not None and "=>" in verdict.rule:  # one rule stands for several intentions
         by = f"the intentions of {caller.name} for {name} and for its backend, or the default policy"
         return head, Admission(403, by, f"{by}, deny it")

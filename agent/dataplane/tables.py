@@ -489,6 +489,7 @@ def _abort_all(acceptor: Acceptor) -> None:
 
 
 def _configured_targets(sidecar: SidecarConfig) -> Iterator[TargetConfig]:
+    yield from sidecar.filter_targets
     for listener in sidecar.outbound:
         yield listener.target
         yield from listener.targets

@@ -11,6 +11,7 @@ from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.facts import health_of as health_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, NEAREST_DATACENTERS, PEER_SERVICES, REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
+from mesh.filters.ext_authz.render import provider_upstreams
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service, VirtualIp
 from mesh.model.destinations import is_local, query_in, split_label, upstream_label
 from mesh.model.intention import WILDCARD
@@ -168,11 +169,12 @@ def registered_sidecar(
     in_scope = {row.service: row for row in needed if workload.may_call(row.service, home_in(row, WILDCARD))}
     deferred = _deferred(proxy, callable_services, used, host.datacenter)
     callable_services += tuple(in_scope.values())[:SERVICES_MAX]
+    called = _upstreams(proxy, (row for row in callable_services if row.service not in deferred), host.datacenter)
     sidecar = Sidecar(
         service,
         proxy,
         application_port=application.port if application is not None else 0,
-        upstreams=_upstreams(proxy, (row for row in callable_services if row.service not in deferred), host.datacenter),
+        upstreams=tuple(dict.fromkeys((*called, *provider_upstreams(cluster.chains.config, workload)))),
         virtual=tuple(
             row for row in callable_services if workload.may_call(row.service, home_in(row, cluster.home(row.service)))
         ),

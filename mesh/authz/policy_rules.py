@@ -84,9 +84,18 @@ class PolicyRule(msgspec.Struct, frozen=True):
 
 
 class PolicyRules(msgspec.Struct, frozen=True):
-    """One AuthorizationPolicy. If `dry_run` is true, its denials are logged and counted but not enforced."""
+    """One AuthorizationPolicy. If `dry_run` is true, its denials are logged and counted but not enforced.
+
+    A DENY with a `provider` is a CUSTOM policy; see `mesh.filters.ext_authz`.
+    """
 
     name: str
     action: Literal["allow", "deny"]
     rules: tuple[PolicyRule, ...]
     dry_run: bool = False
+    provider: str = ""
+
+    @property
+    def asks(self) -> str:
+        """The name of the provider that decides about the matching requests, or "" if none does."""
+        return "" if self.dry_run or not self.rules else self.provider

@@ -90,10 +90,10 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
         return any(one.providers and one.is_targeted for one in self.authentication)
 
     def inspects_requests(self, port: int) -> bool:
-        """Return whether a RequestAuthentication, or an AuthorizationPolicy with HTTP conditions, applies."""
-        return bool(self.token_providers) or any(
-            one.needs_http for one in self.rules((), port=port, default_allow=True)
-        )
+        """Return whether a RequestAuthentication, or a policy with HTTP conditions or a provider, applies."""
+        rules = self.rules((), port=port, default_allow=True)
+        is_delegated = any(policy.asks for one in rules for policy in one.policies)
+        return bool(self.token_providers) or is_delegated or any(one.needs_http for one in rules)
 
     def inbound_protocol(self, port: int, declared: str) -> str:
         """Return the declared protocol. Without one, return http if a resource inspects requests, else tcp."""

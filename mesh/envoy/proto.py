@@ -6,6 +6,8 @@ from mesh.envoy.resources import TYPE_PREFIX, Json
 
 UINT32_MAX: Final = 2**32 - 1
 ADS: Final[Json] = {"ads": {}, "resource_api_version": "V3"}  # the source of every resource that another one names
+# The values of `StatusCode` from 400 on.
+ERROR_STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431, *range(500, 509), 510, 511))
 _DURATION_S_MAX: Final = 2**32  # Envoy rejects durations that overflow its nanosecond clock
 
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from mesh.authz import Policy, Verdict
 from mesh.authz.rules import claims_in
 from mesh.filters.base import Call, Downstream, HttpFilter
+from mesh.filters.ext_authz import Delegation, own_rules
 from mesh.http.head import Origin, RequestHead
 from mesh.jwt.callers import Callers, Identified
 from mesh.proxy.replies import DENIED, Reply, bad_token
@@ -42,12 +43,13 @@ class AccessControl(ABC):
         self.policy = Policy((), default_allow=False)
         self.jwt: Callers | None = None  # None if the listener has no JWT issuers
         self.reads_addresses = False  # the policy needs requests that `with_origin` has prepared
+        self.ext_authz: tuple[Delegation, ...] = ()  # those that have a filter, which a draining listener keeps
         self._http = http
 
     def compile_policy(self, config: AuthorizationConfig) -> None:
         """Replace the rules."""
         self.policy = Policy(
-            config.rules,
+            own_rules(config.rules, self.ext_authz),
             default_allow=config.default_allow,
             service=config.service,
             http=self._http,

@@ -2,11 +2,11 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from mesh.authz.verdict import Verdict
 from mesh.filters.headers.edits import EditContext, Edits
-from mesh.http.head import RequestHead, ResponseHead
+from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.jwt.callers import Identified
 from mesh.names import ServiceRef
 from mesh.proxy.replies import Reply
@@ -33,6 +33,27 @@ class Pending(Protocol):
     """Work in flight for a request. It is cancelled if the request ends first."""
 
     def cancel(self) -> None: ...
+
+
+class Outcome(NamedTuple):
+    """The result of a filter's request to another service. Unless `failure` is empty, the rest may be incomplete."""
+
+    head: ResponseHead
+    body: bytes
+    trailers: Headers
+    failure: str
+
+
+class Callouts(Protocol):
+    """The client with which filters call their proxy's `filter_targets`."""
+
+    def send(
+        self, target: str, head: RequestHead, body: bytes, timeout_s: float, done: Callable[[Outcome], None]
+    ) -> Pending:
+        """Send a request, and call `done` later, exactly once unless the request is cancelled."""
+
+    def warn(self, text: str) -> None:
+        """Log a filter's problem, with a rate limit."""
 
 
 class BodyHook(Protocol):

@@ -8,8 +8,9 @@ changes and rewrites. `mesh.envoy.http` gives Envoy's filters the same order.
 import random
 
 from mesh.filters.access import AccessControl, AuthorizationFilter, JwtFilter
-from mesh.filters.base import Call, HttpFilter
+from mesh.filters.base import Call, Callouts, HttpFilter
 from mesh.filters.cors.filter import CorsFilter
+from mesh.filters.ext_authz.filter import ExtAuthzFilter
 from mesh.filters.faults.filter import FaultFilter
 from mesh.filters.headers.filter import ResponseHeaderFilter
 from mesh.filters.mirror.filter import MirrorFilter
@@ -20,10 +21,12 @@ from mesh.proxy.router import Route
 Filters = tuple[HttpFilter, ...]
 
 
-def listener_filters(access: AccessControl | None, bucket: TokenBucket | None) -> Filters:
-    """Return the filters that every request of a listener passes."""
+def listener_filters(access: AccessControl | None, bucket: TokenBucket | None, callouts: Callouts | None) -> Filters:
+    """Return the filters that every request of a listener passes. `mesh explain` has no `callouts`."""
     filters: list[HttpFilter] = []
     if access is not None:
+        # First, as in Istio: a provider can turn a session cookie into a JWT, and cannot overrule the later filters.
+        filters += [ExtAuthzFilter(one, callouts) for one in access.ext_authz]
         # Before authorization, because rules test the claims.
         if access.jwt is not None:
             filters.append(JwtFilter(access))

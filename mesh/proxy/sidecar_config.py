@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 
 from mesh.authz.rules import SourceRule as SourceRule
+from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.http.path import PathPolicy
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.jwt.rules import TokenRule
@@ -408,6 +409,8 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     remote_bundles: tuple[TrustBundle, ...] = ()
     incoming_tls: TlsOptions = TlsOptions()  # the versions and cipher suites of mTLS from other proxies
     outgoing_tls: TlsOptions = TlsOptions()  # and to them
+    ext_authz: tuple[ExtAuthzProvider, ...] = ()  # the providers that its policies name
+    filter_targets: tuple[TargetConfig, ...] = ()  # the services that its HTTP filters call
 
     def key_of(self, address: str, port: int) -> ListenerKey:
         """Return the key of this sidecar's socket on an address and port."""

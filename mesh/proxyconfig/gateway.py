@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
+from mesh.filters.ext_authz.render import provider_label, providers_for, with_providers
 from mesh.gateways.compiler import GatewayCompiler, served_by, serves
 from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, admitted
 from mesh.gateways.hostnames import ANY_HOST
@@ -24,7 +25,7 @@ from mesh.model.claims import provider_of
 from mesh.model.intention import Intention
 from mesh.model.permission import PATH
 from mesh.model.remotes import RemoteCluster
-from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TerminatedTls
+from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TargetConfig, TerminatedTls
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.gateway_backends import (
@@ -173,7 +174,7 @@ class GatewayRenderer:
             for socket in plan.sockets
             for one in rendering.listeners(socket, outward if rendering.is_for_egress(socket) else settings)
         )
-        config = without_listeners(own, former, warnings)
+        config = with_providers(without_listeners(own, former, warnings), own, rendering.filter_target, warnings)
         return RenderedGateway(
             replace(config, gateway=listeners, acme_challenges=facts.acme_challenges),
             tuple(dict.fromkeys((*plan.problems, *rendering.problems))),
@@ -216,8 +217,11 @@ class GatewayRenderer:
         known = former.routes if former is not None and former.shifts == shifts else {}
         groups = {chain_name(socket, group): group for socket in sockets for group in socket.groups}
         routes = {name: _routes(name, group, known.get(name), shifts) for name, group in groups.items()}
-        targets = (backend.target for one in routes.values() for backend in one.backends)
+        targets = [backend.target for one in routes.values() for backend in one.backends]
         labels = labels_of(service.service, service.meta, service.tags)
+        targets += (
+            provider_label(one, config) for one in providers_for(config, config.workload(service.service, labels))
+        )
         resolved = self._targets.take(config.seen_from(home_of((service.meta,))), targets, labels, datacenters)
         needs = _needs(gateways, resolved, (group.members[0].listener.tls for group in groups.values()))
         backends = dict(_chain_backends(groups, routes, resolved, egress_of(service, config), config))
@@ -340,6 +344,12 @@ class _Rendering:
             self.members[address, port] = members
             listener = GatewayListener(address, port, socket.port, chains, settings.edge, settings.paths)
             yield replace(listener, connections_max=given) if given else listener
+
+    def filter_target(self, label: str, port: int) -> TargetConfig:
+        """Render a service that a filter calls."""
+        backend = Backend(label, port)
+        options = TargetOptions(is_http=True, missing_status=503, policy=None)
+        return self._targets.of_chain(backend.name, {backend: options}, self.warnings)[0]
 
     def _chain(self, name: str, group: Group) -> FilterChain:
         own, listener, routes = self._facts.proxy, group.members[0].listener, self._plan.routes[name]

@@ -5,12 +5,14 @@ format keeps `InboundListener` and `OutboundListener`, which older workers read,
 Each filter chain of a `GatewayListener` becomes a `ListenerConfig` of its own.
 """
 
+from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from mesh.authz.rules import SourceRule
+from mesh.filters.ext_authz import Delegation, ExtAuthzProvider, delegations
 from mesh.http.path import DEFAULT_POLICY, PathPolicy
 from mesh.jwt.rules import TokenRule
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
@@ -19,6 +21,7 @@ from mesh.proxy.sidecar_config import (
     LOCAL_APPLICATION,
     AccessLogConfig,
     EndpointConfig,
+    FilterChain,
     InboundListener,
     LimitsConfig,
     MtlsMode,
@@ -66,6 +69,7 @@ class AuthorizationConfig(msgspec.Struct, frozen=True):
     tokens: tuple[TokenRule, ...] = ()
     route_claims: tuple[str, ...] = ()  # the claims that routes match, besides those that `rules` test
     caller: str = ""  # the sidecar's own service, if `service` is an external host
+    ext_authz: tuple[Delegation, ...] = ()  # only of an HTTP listener
 
 
 class RouterConfig(msgspec.Struct, frozen=True):
@@ -83,6 +87,7 @@ class RouterConfig(msgspec.Struct, frozen=True):
     to_application: bool = False  # the target is the local application, not another proxy
     tcp_routes: tuple[TcpRule, ...] = ()  # those that apply to the caller; without any, `target` gets all connections
     sni_routing: SniRouting | None = None  # replaces `tcp_routes`
+    filter_targets: tuple[TargetConfig, ...] = ()  # filters call these, and no route does
 
 
 class EdgeConfig(msgspec.Struct, frozen=True):
@@ -161,6 +166,21 @@ def listener_config(sidecar: SidecarConfig, listener: Listener) -> ListenerConfi
     return _outbound(sidecar, listener)
 
 
+def authorization_config(
+    service: str, listener: InboundListener | FilterChain, providers: Iterable[ExtAuthzProvider]
+) -> AuthorizationConfig:
+    """Return the rules of a listener of `service`. `providers` are those of its proxy."""
+    return AuthorizationConfig(
+        service,
+        listener.intentions,
+        listener.default_allow,
+        listener.audit,
+        listener.tokens,
+        listener.route_claims if isinstance(listener, FilterChain) else (),
+        ext_authz=delegations(listener.intentions, providers) if listener.protocol == "http" else (),
+    )
+
+
 def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfig:
     application = TargetConfig(
         LOCAL_APPLICATION,
@@ -175,9 +195,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
     return ListenerConfig(
         listener.protocol,
         tls=MeshTlsConfig(listener.mtls, listener.client_cert_fields, listener.port_name),
-        authorization=AuthorizationConfig(
-            sidecar.service, listener.intentions, listener.default_allow, listener.audit, listener.tokens
-        ),
+        authorization=authorization_config(sidecar.service, listener, sidecar.ext_authz),
         router=RouterConfig(
             application,
             listener.bind_port,
@@ -185,6 +203,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
             rate_limit=listener.rate_limit if listener.protocol == "http" else None,  # Consul limits requests only
             idle_timeout_s=listener.idle_timeout_s,
             to_application=True,
+            filter_targets=sidecar.filter_targets if listener.protocol == "http" else (),
         ),
         http=HttpConfig(
             sidecar.head_bytes_max,
@@ -241,9 +260,7 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
         chain.protocol,
         tls=MeshTlsConfig("strict", ("uri",)) if chain.mesh_tls else None,
         terminated_tls=chain.tls,
-        authorization=AuthorizationConfig(
-            sidecar.service, chain.intentions, chain.default_allow, chain.audit, chain.tokens, chain.route_claims
-        ),
+        authorization=authorization_config(sidecar.service, chain, sidecar.ext_authz),
         router=RouterConfig(
             NO_TARGET,
             parent.port,
@@ -255,6 +272,7 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
             locality=sidecar.locality,
             tcp_routes=rules_for_caller(chain.tcp_routes, sidecar.service_metadata) or _NO_TCP_ROUTES,
             sni_routing=chain.sni_routing,
+            filter_targets=sidecar.filter_targets if chain.protocol == "http" else (),
         ),
         http=HttpConfig(
             chain.head_bytes_max or sidecar.head_bytes_max,

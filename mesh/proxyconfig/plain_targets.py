@@ -33,7 +33,10 @@ class PlainTargets:
         self.reasons: dict[str, None] = {}
         outbound = tuple(map(self._listener, config.outbound))
         gateway = tuple(replace(one, chains=tuple(map(self._chain, one.chains))) for one in config.gateway)
-        self.served = replace(config, outbound=outbound, gateway=gateway) if self._changes else config
+        called = tuple(self._targets(config.filter_targets))
+        self.served = (
+            replace(config, outbound=outbound, gateway=gateway, filter_targets=called) if self._changes else config
+        )
 
     def _listener(self, listener: OutboundListener) -> OutboundListener:
         before = self._changes

@@ -4,6 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.effective.workload import MESH_ENTRY
+from mesh.filters.ext_authz.render import with_sidecar_providers
 from mesh.jwt.rules import KeySource
 from mesh.model.owners import socket_namespace
 from mesh.names import service_spiffe_id
@@ -57,7 +58,7 @@ def render(
         *exposed_listeners(facts, proxy, warnings),
     )
     return Rendered(
-        replace(common, inbound=inbound, outbound=outbound),
+        with_sidecar_providers(replace(common, inbound=inbound, outbound=outbound), facts, warnings),
         tuple(dict.fromkeys(warnings)),
         tuple(one.rule.provider for one in issuers if one.rule.provider),
         tuple(one.source for one in issuers if one.source is not None),

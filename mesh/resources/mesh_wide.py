@@ -11,6 +11,8 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from mesh.errors import ConfigError, InvalidField
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz.schema import providers_of
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.resources.document import MESH_CONFIG, UNREADABLE, Document
 from mesh.resources.istio import telemetry
@@ -66,7 +68,7 @@ class Workload(msgspec.Struct, frozen=True):
 class WorkloadPolicies(msgspec.Struct, frozen=True):
     """The compiled resources for all workloads. `workloads` pairs each with its selector, the most specific first.
 
-    `access_log` and `mesh_only` are from the MeshConfig.
+    `access_log`, `mesh_only` and `ext_authz` are from the MeshConfig.
     """
 
     workloads: tuple[tuple[dict[str, str], Workload], ...] = ()
@@ -76,6 +78,7 @@ class WorkloadPolicies(msgspec.Struct, frozen=True):
     access_log: Sourced[AccessLogConfig] | None = None
     mesh_only: Sourced[bool] | None = None
     log_format: Sourced[AccessLogConfig] | None = None  # of a MeshConfig without accessLogFile
+    ext_authz: tuple[ExtAuthzProvider, ...] = ()
 
     @property
     def is_permissive(self) -> bool:
@@ -103,6 +106,7 @@ def workload_policies(documents: Iterable[Document]) -> WorkloadPolicies:
         access_log,
         mesh_only,
         log_format,
+        tuple(one for mesh in of_kind.get(MESH_CONFIG, [])[:1] for one in providers_of(mesh.table)),
     )
 
 

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Iterable, Mapping
 
+from mesh.filters.ext_authz.schema import provider_faults
 from mesh.resources.caveats import Caveat
-from mesh.resources.document import Document
+from mesh.resources.document import MESH_CONFIG, Document
 from mesh.resources.gateway_api import backend_tls, gateway_caveats, route_caveats
 from mesh.resources.istio import client_tls, gateway, service_entry_caveats, virtual_service_caveats
 from mesh.resources.istio.admission import admission_faults
@@ -27,6 +28,7 @@ _CHECKS: Mapping[str, Callable[[Document], Iterable[Caveat]]] = {
     "GatewayClass": gateway_caveats.gateway_class_caveats,
     "ReferenceGrant": gateway_caveats.reference_grant_caveats,
     "Namespace": gateway_caveats.namespace_caveats,
+    MESH_CONFIG: lambda mesh: (Caveat("error", one.keys, one.text) for one in provider_faults(mesh.table)),
 }
 
 

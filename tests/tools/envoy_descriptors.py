@@ -13,10 +13,10 @@ from pathlib import Path
 
 PACKAGE = "xds-protos==1.85.0"
 OUTPUT = Path(__file__).parents[2] / "agent/xds/envoy.descriptors.gz"
-# An override may use any extension, so all are included.
+# An override may use any extension, so all are included. The tests of external authorization use `service/auth`.
 ROOTS = (
     "envoy/config", "envoy/data", "envoy/extensions", "envoy/type", "envoy/service/accesslog",
-    "envoy/service/discovery", "envoy/service/metrics", "xds/type",
+    "envoy/service/auth", "envoy/service/discovery", "envoy/service/metrics", "xds/type",
 )  # fmt: skip
 EXTRA_MODULES = ("udpa.type.v1.typed_struct_pb2",)
 # These files only define options, which are removed.

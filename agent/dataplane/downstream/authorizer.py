@@ -15,6 +15,7 @@ from mesh.authz.observed import EdgeTable, ObservedListener
 from mesh.authz.rules import reads_addresses
 from mesh.filters.access import INVALID_JWT, AccessControl, tested_claims
 from mesh.filters.base import Call
+from mesh.filters.ext_authz import Delegation
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers, Identified
 from mesh.jwt.rules import TokenRule
@@ -30,7 +31,7 @@ PLAINTEXT: Final = "plaintext"  # the label value for a caller without an identi
 _EXPIRED: Final = Verdict(allowed=False, rule="expired certificate")
 
 _JwtKey = tuple[tuple[TokenRule, ...], frozenset[str]]
-_PolicyKey = tuple[tuple[SourceRule, ...], bool, bool, str]
+_PolicyKey = tuple[tuple[SourceRule, ...], bool, bool, str, tuple[Delegation, ...]]
 
 
 class Authorizer(AccessControl):
@@ -56,6 +57,7 @@ class Authorizer(AccessControl):
         """Apply the JWT issuers. The verifier keeps its cache while neither issuers, keys nor tested claims change."""
         self._identity = identity
         self.service, self.caller = config.service, config.caller
+        self.ext_authz = config.ext_authz
         if not self._http or not config.tokens:
             self.jwt = self._jwt_key = None
             return
@@ -65,7 +67,7 @@ class Authorizer(AccessControl):
 
     def update_policy(self, config: AuthorizationConfig) -> bool:
         """Apply the authorization rules, and return True if they changed."""
-        key = (config.rules, config.default_allow, config.audit, config.service)
+        key = (config.rules, config.default_allow, config.audit, config.service, self.ext_authz)
         if key == self._policy_key:
             return False
         self._policy_key = key

@@ -19,7 +19,7 @@ from agent.dataplane.telemetry.tracing import Tracer
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.usage import UsageLog
 from mesh.proxy.resources import ServedListener
-from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxy.sidecar_config import LOCAL_APPLICATION, TargetConfig
 from mesh.proxyconfig.listener import ListenerConfig
 
 Acceptor = HttpAcceptor | TcpAcceptor
@@ -52,9 +52,10 @@ class AcceptorBuilder:
         elif config.is_chain:
             tls = GatewayTls(reactor, stats.metrics, http=http)
         authorizer = None if config.authorization is None else Authorizer(reactor, stats.metrics, http=http)
-        stats_config, is_application = config.stats, config.router.to_application
+        stats_config, to_application = config.stats, config.router.to_application
 
         def new_target(target: TargetConfig) -> PooledTarget:
+            is_application = to_application and target.name == LOCAL_APPLICATION
             metrics = TargetMetrics(target_labels(stats_config, target, is_application=is_application))
             row = None if is_application else rows(f"target {target.name}")  # the application has no circuit breaker
             pooled = PooledTarget(reactor, self._rng, metrics, self._names, row)

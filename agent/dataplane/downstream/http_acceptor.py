@@ -9,6 +9,7 @@ from typing import Final
 from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.downstream.acceptor import BaseAcceptor
 from agent.dataplane.downstream.authorizer import Authorizer
+from agent.dataplane.downstream.callouts import ListenerCallouts
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.edge import Edge
 from agent.dataplane.downstream.first_bytes import FirstBytes
@@ -83,7 +84,9 @@ class HttpAcceptor(BaseAcceptor):
                 if accepted.session is not None:
                     accepted.session.set_path_policy(self._path_policy)
         super().update(config, identity)
-        self._filters = listener_filters(self.authorizer, self.router.bucket)
+        self._filters = listener_filters(
+            self.authorizer, self.router.bucket, ListenerCallouts(self.reactor, self.router.find)
+        )
 
     def enforce_policy(self) -> None:
         """End denied WebSockets immediately, and other denied requests after `REVOCATION_GRACE_S`."""

@@ -57,7 +57,7 @@ class ListenerRouter:
         router, former = config.router, self.targets
         settings = identity, router.locality, config.connection_defaults, config.http.response_head_bytes_max
         has_same_settings, self._settings = settings == self._settings, settings
-        self._wanted = {wanted.name: wanted for wanted in router.targets}
+        self._wanted = {wanted.name: wanted for wanted in (*router.targets, *router.filter_targets)}
         self.targets = {router.target.name: self.target}
         self._configure(self.target, router.target)
         is_lazy = config.is_chain and len(router.targets) > STARTED_TARGETS_MAX

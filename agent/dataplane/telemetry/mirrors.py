@@ -1,4 +1,4 @@
-"""The dispatcher of mirrored requests, which keeps their statistics apart from those of the originals."""
+"""The dispatchers of a proxy's own requests, which keep their statistics apart from those of its callers."""
 
 import random
 import time
@@ -12,15 +12,37 @@ from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import RequestRecord
 
 
-class Mirrors:
-    """The mirrored requests of one listener."""
+class SideRequests:
+    """The dispatcher of requests that no caller has sent."""
 
     def __init__(self, reactor: Reactor, rng: random.Random) -> None:
         self.reactor = reactor
         self.rng = rng
+        self.unreached: Headers = ()
+
+    def unix_time(self) -> float:
+        """Return the Unix time in seconds."""
+        return time.time()
+
+    def copy(self, exchange: RequestRecord) -> None:
+        """Do nothing, because such a request has no route and is never mirrored."""
+
+    def finished(self, copy: RequestRecord) -> None:
+        """Record a finished request in its target's metrics only."""
+        target = copy.plan.target
+        if copy.attempts and isinstance(target, PooledTarget):
+            latency_ms = (self.reactor.time() - copy.started_at) * 1000.0
+            target.metrics.classes[copy.status // 100] += 1
+            target.metrics.latency.observe(latency_ms, latency_bucket(latency_ms))
+
+
+class Mirrors(SideRequests):
+    """The mirrored requests of one listener."""
+
+    def __init__(self, reactor: Reactor, rng: random.Random) -> None:
+        super().__init__(reactor, rng)
         self.in_flight = 0
         self.refused = 0  # not mirrored because of IN_FLIGHT_MAX
-        self.unreached: Headers = ()
 
     def start(self, original: Exchange, target: PooledTarget) -> None:
         """Mirror a request to a target, unless too many copies are in flight."""
@@ -32,18 +54,7 @@ class Mirrors:
         if not copy.done:
             original.mirrors += (copy,)
 
-    def unix_time(self) -> float:
-        """Return the Unix time in seconds."""
-        return time.time()
-
-    def copy(self, exchange: RequestRecord) -> None:
-        """Do nothing, because a mirrored request has no route and is never mirrored itself."""
-
     def finished(self, copy: RequestRecord) -> None:
-        """Record a finished copy in its target's metrics only."""
+        """Record a finished copy."""
         self.in_flight -= 1
-        target = copy.plan.target
-        if copy.attempts and isinstance(target, PooledTarget):
-            latency_ms = (self.reactor.time() - copy.started_at) * 1000.0
-            target.metrics.classes[copy.status // 100] += 1
-            target.metrics.latency.observe(latency_ms, latency_bucket(latency_ms))
+        super().finished(copy)

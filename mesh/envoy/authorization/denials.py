@@ -13,6 +13,7 @@ from mesh.envoy.authorization.callers import CallerConditions
 from mesh.envoy.authorization.logic import Condition, all_of, any_of, negation
 from mesh.envoy.authorization.requests import RequestConditions
 from mesh.errors import ConfigError
+from mesh.filters.ext_authz.envoy import is_checked
 from mesh.model.intention import WILDCARD, peer_source, split_source, wildcard_for
 from mesh.model.permission import Permission, ValueList
 from mesh.proxyconfig.listener import AuthorizationConfig
@@ -94,16 +95,22 @@ class Denials:
         name = f"{WILDCARD}=>{config.service}"
         allowing: dict[bool, list[Condition]] = {}
         for policy in policies:
-            matching = any_of(self._matching(policy, rule) for rule in policy.rules)
+            matching = self.matching((policy,))
             if policy.action == "allow":
                 allowing.setdefault(policy.dry_run, []).append(matching)
             else:
+                if any(policy in one.policies for one in config.ext_authz):
+                    matching = all_of((matching, negation(is_checked(policy.provider))))
                 label = f"{name} deny by {'dry-run ' if policy.dry_run else ''}policy {policy.name}"
                 yield Denial(label.rstrip(), matching, config.audit or policy.dry_run)
         if False in allowing:
             yield Denial(f"{name} no policy allows it", negation(any_of(allowing[False])), config.audit)
         elif allowing:
             yield Denial(f"{name} no dry-run policy allows it", negation(any_of(allowing[True])), audit=True)
+
+    def matching(self, policies: Sequence[PolicyRules]) -> Condition:
+        """Return the condition that a call matches a rule of one of these policies."""
+        return any_of(self._matching(policy, rule) for policy in policies for rule in policy.rules)
 
     def _matching(self, policy: PolicyRules, rule: PolicyRule) -> Condition:
         http, callers, denies = self._http, self._callers, policy.action == "deny"

@@ -1,7 +1,7 @@
 """The filters that authorize a listener's traffic.
 
-The listener names them, and ECDS delivers their configurations. Every listener has the same filters whatever its rules
-are, so a change of the rules does not drain its connections. A listener accepts nothing until its rules have arrived.
+The listener names them, and ECDS delivers their configurations. Only external authorization adds filters, so no other
+change of the rules drains its connections. A listener accepts nothing until its rules have arrived.
 """
 
 from collections.abc import Iterable
@@ -19,6 +19,7 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.proto import discovered_filter, present, typed
 from mesh.envoy.resources import Approximation, Json
 from mesh.envoy.tls import add_restricted_roots
+from mesh.filters.ext_authz.envoy import ext_authz_filters
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 
 DEFAULT_RULE: Final = "none"  # the name of the RBAC policy that stands for the default policy
@@ -33,7 +34,7 @@ def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -
     if config.tls is not None:
         clusters.append(Cluster(sidecar.trust_domain))
         clusters += [Cluster(one.trust_domain, one.datacenter, one.peer) for one in sidecar.remote_bundles]
-    configurations, approximations = _configurations(
+    configurations, approximations, marks = _configurations(
         config.authorization,
         tuple(clusters),
         http=config.protocol == "http",
@@ -44,7 +45,10 @@ def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -
     for one in approximations:
         builder.approximate(one.feature, one.instead)
     prefix = f"{name}/{config.protocol}"
-    return [discovered_filter(builder.extensions, f"{prefix}_{kind}", one) for kind, one in configurations.items()]
+    first, *rest = (
+        discovered_filter(builder.extensions, f"{prefix}_{kind}", one) for kind, one in configurations.items()
+    )
+    return [first, *ext_authz_filters(builder, name, config, marks), *rest]  # its conditions need the header script
 
 
 def caller_roots(builder: Builder, name: str, config: ListenerConfig) -> str:
@@ -79,7 +83,7 @@ def _configurations(
     is_strict: bool,
     is_edge: bool,
     addresses: AddressSource,
-) -> tuple[dict[str, Json], frozenset[Approximation]]:
+) -> tuple[dict[str, Json], frozenset[Approximation], list[Json | None]]:
     approximations: set[Approximation] = set()
     tokens = config.tokens if http else ()
     told = {name for rule in tokens for name in (rule.payload_header, *dict(rule.claim_headers)) if name}
@@ -88,7 +92,9 @@ def _configurations(
         taken.add(":path")  # a worker's rules see the query without its JWTs
     callers = CallerConditions(clusters, approximations)
     requests = RequestConditions(approximations, told | taken, is_edge=is_edge, addresses=addresses)
-    denials = list(Denials(config, callers, requests, http=http))
+    of_rules = Denials(config, callers, requests, http=http)
+    denials = list(of_rules)
+    marks = [_denying([Denial(one.provider.name, of_rules.matching(one.policies))]) for one in config.ext_authz]
     denials.append(Denial("unverified JWT", unverified_jwt(tokens, requests)))
     if is_strict:  # plaintext connections of a formerly permissive listener stay open while they drain
         denials.append(Denial("mTLS is required", negation(callers.has_certificate)))
@@ -98,14 +104,18 @@ def _configurations(
     )
     if not http:
         rbac = typed("filters.network.rbac.v3.RBAC", {"stat_prefix": "connect_authz", **rules})
-        return {"rbac": rbac}, frozenset(approximations)
+        return {"rbac": rbac}, frozenset(approximations), marks
     script = {"default_source_code": header_script(told)} if told or requests.needs_script else {}
     jwt = jwt_authentication(tokens, routes_by_claims=bool(config.route_claims))
-    return {
-        "headers": typed("filters.http.lua.v3.Lua", script),
-        "jwt": typed("filters.http.jwt_authn.v3.JwtAuthentication", jwt),
-        "rbac": typed("filters.http.rbac.v3.RBAC", rules),
-    }, frozenset(approximations)
+    return (
+        {
+            "headers": typed("filters.http.lua.v3.Lua", script),
+            "jwt": typed("filters.http.jwt_authn.v3.JwtAuthentication", jwt),
+            "rbac": typed("filters.http.rbac.v3.RBAC", rules),
+        },
+        frozenset(approximations),
+        marks,
+    )
 
 
 def _denying(denials: Iterable[Denial]) -> Json | None:

@@ -199,6 +199,11 @@ def compile_value(text: str, *, response: bool) -> bytes | _Render:
     return render
 
 
+def is_valid_header(name: bytes, value: bytes) -> bool:
+    """Return whether HTTP can carry a header."""
+    return _NAME.fullmatch(name) is not None and _VALUE.fullmatch(value) is not None
+
+
 def compile_name(name: str) -> bytes:
     """Return the name in lower case. Raises ConfigError if it is malformed or may not be edited."""
     lower = name.lower().encode()

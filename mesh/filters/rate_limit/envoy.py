@@ -3,7 +3,7 @@
 from typing import Final
 
 from mesh.envoy.builder import Builder
-from mesh.envoy.proto import added_header, duration, fraction, present, typed
+from mesh.envoy.proto import ERROR_STATUSES, added_header, duration, fraction, present, typed
 from mesh.envoy.resources import Json
 from mesh.filters.rate_limit import RateLimit
 from mesh.traffic.route import Rule
@@ -12,7 +12,6 @@ ROUTE_LIMIT_FILTER: Final = "mesh.route_rate_limit"  # a second instance, since 
 RATE_LIMIT: Final = "filters.http.local_ratelimit.v3.LocalRateLimit"
 
 _FILL_INTERVAL_S_MIN: Final = 0.05  # Envoy's
-_LIMIT_STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428, 429, 431, *range(500, 509), 510, 511))
 
 
 def rate_limit_settings(builder: Builder, rule: Rule) -> Json:
@@ -36,12 +35,12 @@ def token_bucket(limit: RateLimit) -> Json:
 
 def http_rate_limit(builder: Builder, limit: RateLimit) -> Json:
     """Return the fields of a `LocalRateLimit`."""
-    if limit.status not in _LIMIT_STATUSES:
+    if limit.status not in ERROR_STATUSES:
         builder.approximate(f"the status {limit.status} of a rate limit", "Envoy responds with 429")
     headers = [added_header(name, value.replace("%", "%%")) for name, value in limit.response_headers]
     return {
         "stat_prefix": "rate_limit",
-        "status": {"code": limit.status if limit.status in _LIMIT_STATUSES else 429},
+        "status": {"code": limit.status if limit.status in ERROR_STATUSES else 429},
         "token_bucket": token_bucket(limit),
         "filter_enabled": {"default_value": fraction(100)},
         "filter_enforced": {"default_value": fraction(limit.enforced_percent)},

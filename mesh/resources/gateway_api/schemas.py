@@ -69,7 +69,7 @@ FILTER_TYPES = {
 }
 _NO_EXTENSIONS = "extension filters are not supported; remove this filter"
 _RULE_ONLY = "a backend can only have header modifiers; move this filter to the `filters` of an HTTPRoute rule"
-_NO_EXTERNAL_AUTH = "external authorization is not supported; use intentions or an AuthorizationPolicy"
+_NO_EXTERNAL_AUTH = "this filter is not supported; use an AuthorizationPolicy with the action CUSTOM"
 _HEADER_FILTERS: dict[str, Shape] = {"requestHeaderModifier": _EDITS, "responseHeaderModifier": _EDITS}
 _BACKEND_FILTERS: dict[str, Shape] = {
     **_HEADER_FILTERS,

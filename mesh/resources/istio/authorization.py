@@ -17,6 +17,7 @@ from mesh.authz.policy_rules import PolicyRule as PolicyRule
 from mesh.authz.policy_rules import PolicyRules
 from mesh.authz.principals import PrincipalList
 from mesh.errors import ConfigError
+from mesh.filters.ext_authz.schema import provider_name
 from mesh.model.intention import WILDCARD
 from mesh.model.permission import PORT, ValueList
 from mesh.resources.document import UNREADABLE, Document
@@ -39,6 +40,7 @@ class AccessPolicy(msgspec.Struct, frozen=True):
     name: str = ""
     dry_run: bool = False
     source: Source | None = None
+    provider: str = ""  # of a CUSTOM policy, whose action is `deny`
 
     def is_for(self, service: str, labels: Mapping[str, str]) -> bool:
         """Return whether the policy selects a service with these labels."""
@@ -54,11 +56,12 @@ def policy_of(document: Document) -> AccessPolicy:
         labels["namespace"] = document.namespace
     require_targets(spec)
     services = target_services(spec)
-    action: Literal["allow", "deny"] = "deny" if spec.text("action") == "DENY" else "allow"
+    provider = provider_name(spec)
+    action: Literal["allow", "deny"] = "deny" if provider or spec.text("action") == "DENY" else "allow"
     rules = tuple(rule_of(rule, action, document.namespace) for rule in spec.tables("rules"))
     if document.predates_namespaces:
         rules = tuple(replace(rule, callers=tuple(_by_name(one, action) for one in rule.callers)) for rule in rules)
-    return AccessPolicy(action, rules, labels, services, document.name, document.dry_run)
+    return AccessPolicy(action, rules, labels, services, document.name, document.dry_run, provider=provider)
 
 
 def _by_name(callers: Callers, action: str) -> Callers:
@@ -132,6 +135,6 @@ def with_policies(
     """Return the rules of one sidecar: its policies, its intentions (highest precedence first), and the default."""
     if not policies:
         return tuple(intentions)
-    carried = tuple(PolicyRules(one.name, one.action, one.rules, one.dry_run) for one in policies)
+    carried = tuple(PolicyRules(one.name, one.action, one.rules, one.dry_run, one.provider) for one in policies)
     default = SourceRule(WILDCARD, "allow" if default_allow else "deny", precedence=8)
     return (SourceRule(WILDCARD, "deny", precedence=8, policies=carried), *intentions, default)

@@ -33,6 +33,10 @@ def manifest_faults(manifest: Mapping[str, object]) -> Iterator[Remark]:
         return
     if spec.get("action") == "DENY" and not spec.get("rules"):
         yield Remark(("spec",), "a DENY policy without rules denies nothing; add `rules: [{}]` to deny every request")
+    if spec.get("action") == "CUSTOM" and not spec.get("rules"):
+        yield Remark(
+            ("spec",), "a CUSTOM policy without rules checks nothing; add `rules: [{}]` to check every request"
+        )
     for count, (keys, value) in enumerate(_walk(spec, ("spec",))):
         if count > POLICY_VALUES_MAX:
             yield Remark(("spec",), f"it has more than {POLICY_VALUES_MAX} values; split it into several policies")

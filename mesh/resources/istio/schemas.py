@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from mesh.filters.ext_authz.schema import PROVIDER_REFERENCE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
 
@@ -384,8 +385,8 @@ _BY_SERVICE = "callers are identified only by their certificate; use `principals
 AUTHORIZATION_POLICY = Fields(
     {
         **WHERE,
-        "action": Leaf("text", choices=("ALLOW", "DENY")),
-        "provider": Refused("external authorization is not supported; use ALLOW or DENY rules"),
+        "action": Leaf("text", choices=("CUSTOM", "ALLOW", "DENY")),
+        "provider": PROVIDER_REFERENCE,
         "rules": Many(
             Fields(
                 {

@@ -439,7 +439,8 @@ def test_each_field_has_a_test():
         file, _, name = test.partition("::")
         assert f"def {name}(" in (Path(__file__).parents[3] / file).read_text()
     # test_telemetry_and_mesh_settings and test_sidecar cover these.
-    assert supported_fields(MESH_SETTINGS.spec) == {
+    # test_ext_authz.py covers the providers.
+    assert {one for one in supported_fields(MESH_SETTINGS.spec) if not one.startswith("extensionProviders.")} == {
         "accessLogFile",
         "accessLogFormat",
         "accessLogEncoding",

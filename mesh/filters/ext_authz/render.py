@@ -1,0 +1,126 @@
+"""The providers in a proxy's configuration. The proxy calls each like an upstream, with its own identity."""
+
+from collections.abc import Callable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from mesh.authz.rules import SourceRule
+from mesh.effective.config import EffectiveConfig
+from mesh.effective.workload import WorkloadConfig
+from mesh.errors import ConfigError
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.model.catalog import Upstream
+from mesh.names import ServiceRef, fold
+from mesh.proxy.sidecar_config import InboundListener, SidecarConfig, TargetConfig
+from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.upstreams import UpstreamRender
+from mesh.proxyconfig.validation import check_target
+from mesh.resources.names import is_external_host, reference, service_of, spellings
+from mesh.traffic.external_hosts import host_label
+
+_DENIED = "so the requests that its CUSTOM policies match are denied"
+
+
+def _asked(workload: WorkloadConfig) -> list[str]:
+    return sorted({one.provider for one in workload.authorization if one.provider and not one.dry_run})
+
+
+def providers_for(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[ExtAuthzProvider]:
+    """Yield the providers that a workload's policies name."""
+    return (one for one in config.policies.ext_authz if one.name in _asked(workload))
+
+
+def provider_label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
+    """Return the name by which routes would refer to the provider's service or external host."""
+    if is_external_host(provider.service):
+        return host_label(provider.service)
+    name, namespace = service_of(provider.service, "")
+    return reference(name, namespace, config.homes) if namespace else name
+
+
+def provider_upstreams(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[str]:
+    """Yield the labels that a sidecar must follow for its providers. A host with a namespace can mean two services."""
+    for one in providers_for(config, workload):
+        if is_external_host(one.service):
+            yield host_label(one.service)
+        else:
+            name, namespace = service_of(one.service, "")
+            yield from spellings(ServiceRef(name, namespace)) if namespace else (name,)
+
+
+def with_providers(
+    proxy: SidecarConfig,
+    facts: SidecarFacts,
+    target_of: Callable[[str, int], TargetConfig | None],
+    warnings: list[str],
+) -> SidecarConfig:
+    """Add the usable providers and their targets. `target_of` renders a label at a port, or returns None."""
+    defined = {one.name: one for one in facts.config.policies.ext_authz}
+    for name in _asked(facts.workload):
+        try:
+            target = _target(defined, name, facts.config, target_of)
+            if not target.plain and fold(target.service) == fold(proxy.service):
+                raise ConfigError("it is this service, and would have to authorize its own checks")
+        except ConfigError as error:
+            warnings.append(f"the authorization provider {name} cannot be asked, {_DENIED}: {error}")
+            continue
+        if not target.endpoints and target.dynamic is None:
+            warnings.append(f"the authorization provider {name} has no instance at {defined[name].service}")
+        targets = (*proxy.filter_targets, target)
+        proxy = replace(proxy, ext_authz=(*proxy.ext_authz, defined[name]), filter_targets=targets)
+    return proxy
+
+
+def _target(
+    defined: Mapping[str, ExtAuthzProvider],
+    name: str,
+    config: EffectiveConfig,
+    target_of: Callable[[str, int], TargetConfig | None],
+) -> TargetConfig:
+    provider = defined.get(name)
+    if provider is None:
+        raise ConfigError("it is not defined; add it to extensionProviders in the mesh-wide settings")
+    target = target_of(provider_label(provider, config), provider.port)
+    if target is None:
+        raise ConfigError(f"{provider.service} is not registered, or its configuration is invalid")
+    check_target(provider.service, target)
+    return replace(target, name=provider.target, http2="always" if provider.is_grpc else target.http2)
+
+
+def with_sidecar_providers(sidecar: SidecarConfig, facts: SidecarFacts, warnings: list[str]) -> SidecarConfig:
+    """Add the providers to a sidecar whose listeners are rendered."""
+
+    def target_of(label: str, port: int) -> TargetConfig | None:
+        known = facts.upstreams.get(label)
+        if known is None or known.chain is None:
+            return None
+        render = UpstreamRender(Upstream(known.chain.service), known, known.chain, facts.surroundings, warnings)
+        return render.at_port(port, http=True)
+
+    if sidecar.inbound is None or not _asked(facts.workload):
+        return sidecar
+    for port in sidecar.inbound.ports:
+        if port.protocol != "http" and _has_provider(port):
+            warnings.append(
+                f"external authorization needs protocol http, so the connections to port {port.local_port} that a "
+                "CUSTOM policy could match are denied"
+            )
+    default, *others = map(_enforcing, sidecar.inbound.ports)
+    inbound = replace(default, other_ports=tuple(others))
+    return with_providers(replace(sidecar, inbound=inbound), facts, target_of, warnings)
+
+
+def _has_provider(port: InboundListener) -> bool:
+    return any(policy.asks for rule in port.intentions for policy in rule.policies)
+
+
+def _enforcing(port: InboundListener) -> InboundListener:
+    """Move audit mode from a listener to its other rules, because it would also lift the denial of a CUSTOM policy."""
+
+    def audited(rule: SourceRule) -> SourceRule:
+        policies = tuple(one if one.provider else replace(one, dry_run=True) for one in rule.policies)
+        return replace(rule, audit=not policies, policies=policies)  # a worker that ignores them enforces this rule
+
+    if not (port.audit and _has_provider(port)):
+        return port
+    return replace(port, audit=False, intentions=tuple(map(audited, port.intentions)))

@@ -1,0 +1,144 @@
+"""External authorization in Istio's API: the providers in the mesh-wide settings, and the CUSTOM action."""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from mesh.errors import ConfigError, InvalidField
+from mesh.filters.checks import TOKEN
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.headers.edits import compile_edits
+from mesh.resources.names import is_external_host, service_of
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Remark, Shape, judge
+from mesh.traffic.fields import Table
+
+TIMEOUT_S: Final = 10.0  # Istio's default of 10 minutes would let a hung provider hold every request
+
+_HTTP, _GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
+_NAME: Final = re.compile(r"[a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?")
+_PATH_PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9._~!$&'()*+,;=:@%/-]*)?")
+_CALLER_FIELDS: Final = re.compile(r"(?i)principals|namespaces|serviceAccounts")
+_CALLER_KEYS: Final = ("request.auth.", "source.principal", "source.namespace", "source.serviceAccount")
+_HEADER_LISTS: Final = {
+    "includeRequestHeadersInCheck": "request_headers",
+    "headersToUpstreamOnAllow": "upstream_headers",
+    "headersToDownstreamOnAllow": "allowed_headers",
+    "headersToDownstreamOnDeny": "denied_headers",
+}
+_TEXT: Final = Leaf("text")
+_COMMON: Final[dict[str, Shape]] = {
+    "service": _TEXT,
+    "port": Leaf("port"),
+    "timeout": Leaf("duration"),
+    "failOpen": Leaf("flag"),
+    "statusOnError": _TEXT,
+    "includeRequestBodyInCheck": Refused("a check has only the request's headers; remove this field"),
+    "clearRouteCache": Refused("routes always see the provider's changes; remove this field", harmless=(True,)),
+}
+_OF_HTTP: Final[dict[str, Shape]] = {
+    "pathPrefix": _TEXT,
+    "includeAdditionalHeadersInCheck": ByName(_TEXT),
+    "includeHeadersInCheck": Refused("this field is deprecated; use `includeRequestHeadersInCheck`"),
+    **dict.fromkeys(_HEADER_LISTS, Many(_TEXT)),
+}
+_UPGRADE_FIRST: Final = "upgrade all agents first: those of version 0.3 deny every call to the selected services"
+
+PROVIDER_REFERENCE: Final = Noted(
+    Fields({"name": _TEXT}, required=("name",), essential=("*",)), _UPGRADE_FIRST, told=False
+)
+
+
+_PROVIDER: Final = Fields(
+    {
+        "name": _TEXT,
+        _HTTP: Fields(_COMMON | _OF_HTTP, required=("service", "port"), essential=("*",)),
+        _GRPC: Fields(_COMMON, required=("service", "port"), essential=("*",)),
+    },
+    required=("name",),
+    one_of=(_HTTP, _GRPC),
+    essential=("*",),
+)
+PROVIDERS: Final = Noted(Many(_PROVIDER), "providers of logs, traces and metrics are not supported", told=False)
+
+
+def provider_name(spec: Table) -> str:
+    """Return the provider of an AuthorizationPolicy, or "" unless it is CUSTOM. Raises ConfigError."""
+    name = spec.table("provider").text("name")
+    if bool(name) != (spec.text("action") == "CUSTOM"):
+        problem = "it requires `action: CUSTOM`" if name else "the action CUSTOM needs the name of a provider"
+        raise InvalidField(f"{spec.where}.provider", problem)
+    for rule in spec.tables("rules") if name else ():
+        sources = (one.table("source") for one in rule.tables("from"))
+        places = [f"{one.where}.{field}" for one in sources for field in one.plain() if _CALLER_FIELDS.search(field)]
+        places += (f"{one.where}.key" for one in rule.tables("when") if one.text("key").startswith(_CALLER_KEYS))
+        if places:
+            problem = "a CUSTOM policy runs before callers and JWTs are verified; move this to an ALLOW or DENY policy"
+            raise InvalidField(places[0], problem)
+    return name
+
+
+def providers_of(settings: Table) -> Iterator[ExtAuthzProvider]:
+    """Yield the valid providers of the mesh-wide settings. The policies that name an invalid one deny."""
+    with suppress(ConfigError):
+        for given in settings.tables("extensionProviders"):
+            if not judge(_PROVIDER, given.plain()).faults and not any(_faults(given)):
+                yield _provider(given)
+
+
+def provider_faults(settings: Table) -> Iterator[Remark]:
+    """Yield the reasons to reject the providers of mesh-wide settings that fit the schema."""
+    names = set()
+    for number, given in enumerate(settings.tables("extensionProviders")):
+        yield from (Remark(("extensionProviders", number, *one.keys), one.text) for one in _faults(given))
+        if given.text("name") in names:
+            yield Remark(("extensionProviders", number, "name"), "it is defined twice; remove one of the definitions")
+        names.add(given.text("name"))
+
+
+def _faults(given: Table) -> Iterator[Remark]:
+    kind = _GRPC if _GRPC in given else _HTTP
+    own = given.table(kind)
+    if not _NAME.fullmatch(given.text("name")):
+        yield Remark(("name",), "use lowercase letters, digits and `-`")
+    if not _is_host(own.text("service")):
+        yield Remark((kind, "service"), "use a service's name, NAME.NAMESPACE.svc.cluster.local, or an external host")
+    if not re.fullmatch("([45][0-9][0-9])?", own.text("statusOnError")):
+        yield Remark((kind, "statusOnError"), "it must be from 400 to 599")
+    if not _PATH_PREFIX.fullmatch(own.text("pathPrefix")):
+        yield Remark((kind, "pathPrefix"), "it must be a path that begins with /")
+    if "timeout" in own and own.duration_s("timeout") <= 0:
+        yield Remark((kind, "timeout"), "it must be above 0")
+    for field in _HEADER_LISTS:
+        for number, one in enumerate(own.texts(field)):
+            if not TOKEN.fullmatch(one) or "*" in (one[1:] if one.startswith("*") else one[:-1]) or one == "*":
+                yield Remark(
+                    (kind, field, number), f"{one!r} is not a header name, or a part of one with `*` at one end"
+                )
+    try:
+        compile_edits(HeaderEdits(set=own.text_map("includeAdditionalHeadersInCheck")), response=False)
+    except ConfigError as error:
+        yield Remark((kind, "includeAdditionalHeadersInCheck"), str(error))
+
+
+def _provider(given: Table) -> ExtAuthzProvider:
+    own = given.table(_GRPC if _GRPC in given else _HTTP)
+    return ExtAuthzProvider(
+        given.text("name"),
+        own.text("service"),
+        own.integer("port"),
+        _GRPC in given,
+        own.duration_s("timeout") or TIMEOUT_S,
+        own.flag("failOpen"),
+        int(own.text("statusOnError") or 403),
+        own.text("pathPrefix"),
+        added_headers=tuple((key.lower(), value) for key, value in own.text_map("includeAdditionalHeadersInCheck")),
+        **{ours: tuple(map(str.lower, own.texts(field))) for field, ours in _HEADER_LISTS.items()},
+    )
+
+
+def _is_host(service: str) -> bool:
+    with suppress(ConfigError):
+        return "*" not in service and (is_external_host(service) or bool(service_of(service, "")))
+    return False

@@ -1,0 +1,232 @@
+"""External authorization over HTTP at a sidecar. tests/gateways has gRPC, gateways, Envoy and oauth2-proxy."""
+
+import contextlib
+import json
+import subprocess
+import sys
+
+import msgspec
+import pytest
+import trio
+
+from agent.definitions.resources import read_resources
+from mesh.errors import ConfigError
+from mesh.proxyconfig.listener import listener_config
+from tests.support.host.needs import needs_history
+from tests.support.resources.ext_authz import custom, providers
+from tests.support.resources.field_table import manifest
+from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
+from tests.tools.record_release import checkout
+
+HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+AUDIT = {"Kind": "service-defaults", "Name": "api", "Meta": {"mesh-intentions": "audit"}}
+
+
+@contextlib.asynccontextmanager
+async def running(*manifests, **meta):
+    async with manifest_mesh() as mesh:
+        await mesh.add("authz", **meta)
+        await mesh.add("api")
+        await mesh.add("web", calls=("api",))
+        await mesh.apply(*manifests)
+        yield mesh
+
+
+def outcome(response):
+    return response.status, [one.app for one in response.received]
+
+
+def sidecar_of_api(mesh):
+    return next(one for one in mesh.tables.config.sidecars if one.service == "api")
+
+
+async def test_the_provider_decides_about_the_matching_requests(autojump_clock):
+    async with running(HTTP, providers(), custom("/admin*")) as mesh:
+        assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
+        for status in (202, 204, 302, 401):
+            mesh.apps["authz"].status = status
+            assert outcome(await mesh.request("/x/../admin", method="HEAD" if status == 204 else "GET"))[1] == ["authz"]
+        response = await mesh.request("/admin")
+        assert (response.status, response.body, response.app) == (401, "ok", "authz")
+        assert outcome(await mesh.request("/public")) == (200, ["api"])
+
+
+async def test_the_check_has_only_the_listed_headers(autojump_clock):
+    settings = providers(
+        pathPrefix="/check",
+        includeRequestHeadersInCheck=["Cookie", "x-*", "*-id"],
+        includeAdditionalHeadersInCheck={"X-Caller": "%DOWNSTREAM_PEER_URI_SAN%", "from": "%REQ(other)%"},
+    )
+    sent = {"authorization": "a", "cookie": "b", "x-one": "c", "user-id": "d", "other": "e", "x-caller": "forged"}
+    async with running(HTTP, settings, custom()) as mesh:
+        check, request = (await mesh.request("/a?b=c", sent, method="DELETE")).received
+    assert (check.method, check.path, check.headers["host"]) == ("DELETE", "/check/a?b=c", "api")
+    assert [check.headers.get(name) for name in (*list(sent)[:5], "from")] == ["a", "b", "c", "d", None, "e"]
+    assert check.headers["x-caller"].endswith("/svc/web")
+    assert (request.path, request.headers.get("from")) == ("/a?b=c", None)
+
+
+async def test_only_the_listed_headers_of_a_decision_are_passed_on(autojump_clock):
+    lists = {"headersToUpstreamOnAllow": ["x-user"], "headersToDownstreamOnAllow": ["set-*"]}
+    async with running(HTTP, providers(**lists, headersToDownstreamOnDeny=["x-why"]), custom()) as mesh:
+        authz = mesh.apps["authz"]
+        authz.headers = {"x-user": "ann", "set-cookie": "a=b", "x-why": "no", "location": "/login"}
+        response = await mesh.request(headers={"x-user": "root", "x_user": "root"})
+        assert authz.headers.items() & response.headers.items() == {("set-cookie", "a=b")}
+        received = response.received[1].headers
+        assert authz.headers.items() & received.items() == {("x-user", "ann")}
+        assert "x_user" not in received
+        authz.status = 302
+        assert authz.headers.keys() & (await mesh.request()).headers.keys() == {"x-why", "location"}
+
+
+@pytest.mark.parametrize("fail_open", [False, True])
+async def test_a_provider_that_fails_denies_unless_it_fails_open(autojump_clock, caplog, fail_open):
+    expected = 200 if fail_open else 503
+    async with running(HTTP, providers(timeout="2s", statusOnError="503", failOpen=fail_open), custom()) as mesh:
+        authz = mesh.apps["authz"]
+        authz.status = 401
+        assert (await mesh.request()).status == 401
+        for authz.status in (500, CLOSE):
+            assert (await mesh.request()).status == expected
+        authz.status, authz.delay_s = 200, 60
+        response = await mesh.request()
+        assert (response.status, round(response.elapsed_s)) == (expected, 2)
+        await mesh.remove("authz")
+        assert (await mesh.request()).status == expected
+    assert f"a request is {'allowed unchecked' if fail_open else 'denied'}, because" in caplog.text
+
+
+async def test_a_slow_provider_denies_by_default(autojump_clock):
+    async with running(HTTP, providers(), custom()) as mesh:
+        mesh.apps["authz"].delay_s = 60
+        response = await mesh.request()
+        assert (*outcome(response), round(response.elapsed_s)) == (403, ["authz"], 10)
+
+
+async def test_a_request_whose_caller_has_left_is_not_forwarded(autojump_clock):
+    async with running(HTTP, providers(timeout="60s"), custom()) as mesh:
+        mesh.apps["authz"].delay_s = 30
+        assert (await mesh.request()).status == 504
+        await trio.sleep(60)
+        assert mesh.apps["api"].connections == 0
+
+
+async def test_other_policies_see_the_providers_headers_and_can_still_deny(autojump_clock):
+    rules = [{"when": [{"key": "request.headers[x-user]", "values": ["ann"]}]}]
+    only_ann = manifest("AuthorizationPolicy", {"selector": {"matchLabels": {"app": "api"}}, "rules": rules})
+    async with running(HTTP, providers(headersToUpstreamOnAllow=["x-user"]), custom(), only_ann) as mesh:
+        for user, status in (("ann", 200), ("bob", 403)):
+            mesh.apps["authz"].headers = {"x-user": user}
+            assert (await mesh.request(headers={"x-user": "ann"})).status == status
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        (providers(name="other"), "it is not defined"),
+        (providers(service="api"), "it is this service"),
+        (providers(service="authz.other.svc.cluster.local"), "is not registered"),
+    ],
+)
+async def test_matching_requests_are_denied_without_a_usable_provider(autojump_clock, caplog, settings, reason):
+    async with running(HTTP, settings, custom("/admin")) as mesh:
+        assert [outcome(await mesh.request(path)) for path in ("/admin", "/")] == [(403, []), (200, ["api"])]
+    assert reason in caplog.text
+
+
+async def test_a_provider_can_be_in_a_namespace_or_outside_the_mesh(autojump_clock):
+    async with running(HTTP, providers(service="authz.sso.svc.cluster.local"), custom(), namespace="sso") as mesh:
+        assert outcome(await mesh.request()) == (200, ["authz", "api"])
+        port = (await mesh.add_unmeshed("unused", "outside")).port
+        entry = {"hosts": ["auth.example"], "ports": [{"number": port, "name": "http", "protocol": "HTTP"}]}
+        entry |= {"resolution": "STATIC", "endpoints": [{"address": mesh.address}]}
+        await mesh.apply(HTTP, providers(service="auth.example", port=port), custom(), manifest("ServiceEntry", entry))
+        assert outcome(await mesh.request()) == (200, ["outside", "api"])
+
+
+async def test_a_policy_makes_an_undeclared_protocol_http_and_closes_a_tcp_service(autojump_clock, caplog):
+    async with running(providers(), custom()) as mesh:
+        assert outcome(await mesh.request()) == (200, ["authz", "api"])
+        await mesh.apply(providers(), custom(), {"Kind": "service-defaults", "Name": "api", "Protocol": "tcp"})
+        assert outcome(await mesh.request()) == (CLOSE, [])
+    assert "external authorization needs protocol http" in caplog.text
+
+
+async def test_a_dry_run_asks_no_provider(autojump_clock):
+    async with running(HTTP, providers(), custom(annotations={"istio.io/dry-run": "true"})) as mesh:
+        assert outcome(await mesh.request()) == (200, ["api"])
+
+
+async def test_audit_mode_lifts_other_denials_but_not_the_providers(autojump_clock):
+    denial = {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "deny"}]}
+    async with running(HTTP, AUDIT, denial, providers(), custom("/admin")) as mesh:
+        mesh.apps["authz"].status = 401
+        assert [(await mesh.request(path)).status for path in ("/admin", "/")] == [401, 200]
+
+
+async def test_a_draining_listener_denies_what_it_has_no_filter_for(autojump_clock):
+    async with running(HTTP) as mesh:
+        assert (await mesh.request()).status == 200
+        acceptor = next(one for key, one in mesh.tables._acceptors.items() if key[0].startswith("api"))
+        await mesh.apply(HTTP, providers(), custom())
+        sidecar = sidecar_of_api(mesh)
+        await mesh.apply(HTTP)
+        acceptor.follow_policy(listener_config(sidecar, sidecar.inbound))
+        assert outcome(await mesh.request()) == (403, [])
+
+
+OLD_WORKER = """
+import sys, msgspec
+from mesh.authz import Policy
+from mesh.http.head import RequestHead
+from mesh.proxy.sidecar_config import SidecarConfig
+inbound = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=SidecarConfig).inbound
+policy = Policy(inbound.intentions, default_allow=inbound.default_allow, http=True, audit=inbound.audit)
+print(policy.verdict("web", RequestHead(b"GET", b"/admin", None, b"api", ())).allowed)
+"""
+
+
+@needs_history
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b", "17cc1e85"])
+@pytest.mark.parametrize("more", [(), (AUDIT,)], ids=["enforced", "audit"])
+async def test_a_worker_of_an_earlier_release_denies(autojump_clock, release, more):
+    async with running(HTTP, providers(failOpen=True), custom("/admin"), *more) as mesh:
+        sent = msgspec.msgpack.encode(sidecar_of_api(mesh))
+    command = [sys.executable, "-c", OLD_WORKER]
+    assert subprocess.check_output(command, input=sent, cwd=checkout(release)) == b"False\n"
+
+
+def test_agents_that_cannot_read_the_policy_find_a_denial():
+    (accepted,) = read_resources({"": json.dumps(custom("/admin")).encode()}).accepted
+    assert accepted.entry.body["spec"] == changed(custom("/admin"), action="DENY", provider=None)["spec"]
+
+
+def changed(policy, **fields):
+    return policy | {"spec": {name: value for name, value in (policy["spec"] | fields).items() if value}}
+
+
+@pytest.mark.parametrize(
+    ("invalid", "error"),
+    [
+        (changed(custom(), provider=None), "spec.provider: the action CUSTOM needs"),
+        (changed(custom(), action="ALLOW"), "spec.provider: it requires"),
+        (changed(custom(), rules=None), "without rules"),
+        (changed(custom(), rules=[{"from": [{"source": {"notRequestPrincipals": ["*"]}}]}]), "runs before"),
+        (changed(custom(), rules=[{"when": [{"key": "request.auth.claims[a]", "values": ["b"]}]}]), "runs before"),
+        (providers(name="A"), "lowercase"),
+        (providers(service="shop/authz"), "a service's name"),
+        (providers(statusOnError="200"), "from 400 to 599"),
+        (providers(timeout="0s"), "above 0"),
+        (providers(pathPrefix="/a?b"), "must be a path"),
+        (providers(headersToUpstreamOnAllow=["a*b"]), "not a header name"),
+        (providers(includeAdditionalHeadersInCheck={"host": "a"}), "cannot be edited"),
+        (providers(includeRequestBodyInCheck={"maxRequestBytes": 1}), "only the request's headers"),
+        ({"extensionProviders": providers()["extensionProviders"] * 2}, "defined twice"),
+    ],
+)
+async def test_invalid_settings_are_rejected(autojump_clock, invalid, error):
+    async with manifest_mesh() as mesh:
+        with pytest.raises(ConfigError, match=error):
+            await mesh.apply(invalid)

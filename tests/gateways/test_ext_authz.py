@@ -1,0 +1,175 @@
+"""External authorization at a gateway and at a sidecar, with a real oauth2-proxy and a real gRPC server."""
+
+import base64
+import hashlib
+import http.client
+import json
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import grpc
+import pytest
+
+from agent.xds.protos import from_dict, message_class
+from tests.support.agents.processes import wait_until
+from tests.support.agents.proxies import CALLEE, GATEWAY, WORKERS
+from tests.support.agents.proxy_fixtures import run_on
+from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh, listens
+from tests.support.gateways.istio_gateways import SELECTOR, gateway, routes, to
+from tests.support.host.needs import needs
+from tests.support.resources.ext_authz import GRPC, custom, providers
+
+pytestmark = run_on(WORKERS, GATEWAY, CALLEE)
+
+API = "envoy.service.auth.v3"
+HTTP = {"Kind": "service-defaults", "Name": "api", "Protocol": "http"}
+APPROVAL = {
+    "headers": [{"header": {"key": "x-user", "value": "ann"}}],
+    "headers_to_remove": ["authorization"],
+    "response_headers_to_add": [{"header": {"key": "x-checked", "value": "yes"}}],
+    "query_parameters_to_set": [{"key": "user", "value": "ann"}],
+    "query_parameters_to_remove": ["secret"],
+}
+DENIAL = {"status": {"code": 401}, "headers": [{"header": {"key": "x-why", "value": "unknown"}}], "body": "log in"}
+
+
+class Authorization:
+    """A gRPC provider. The request's Authorization header says what it does."""
+
+    def __init__(self, address):
+        self.checks = []
+        method = grpc.unary_unary_rpc_method_handler(self._check, message_class(f"{API}.CheckRequest").FromString)
+        handler = grpc.method_handlers_generic_handler(f"{API}.Authorization", {"Check": method})
+        self.server = grpc.server(ThreadPoolExecutor(16), [handler])
+        self.server.add_insecure_port(f"{address}:8080")
+        self.server.start()
+
+    def _check(self, request, context):
+        self.checks.append(request.attributes)
+        wish = request.attributes.request.http.headers.get("authorization")
+        if wish == "fail":
+            context.abort(grpc.StatusCode.INTERNAL, "failed")
+        if wish == "hang":
+            ended = threading.Event()
+            if context.add_callback(ended.set):
+                ended.wait(WAIT_S)
+        response = {"status": {"code": 7}, "denied_response": DENIAL} if wish is None else {"ok_response": APPROVAL}
+        return from_dict(f"{API}.CheckResponse", response).SerializeToString()
+
+
+@pytest.fixture(scope="module")
+def mesh(tmp_path_factory, proxies):
+    with gateway_mesh(tmp_path_factory.mktemp("authz")) as mesh:
+        mesh.gateway("ingress", **SELECTOR)
+        mesh.backend("api")
+        mesh.backend("login", echo=False)
+        mesh.provider = Authorization(mesh.backend("authz", echo=False))
+        mesh.apply(HTTP, gateway(), routes("api", ["*"], to("api")))
+        mesh.wait()
+        proxies.start_gateway(mesh.agent, "ingress")
+        proxies.start(callees=[(mesh.agent, "api")])
+        mesh.places = {WORKERS: ("ingress", "api"), GATEWAY: ("ingress",), CALLEE: ("api",)}[proxies.name]
+        yield mesh
+        mesh.provider.server.stop(0)
+
+
+@contextmanager
+def protected(mesh, place, settings, *, until):
+    """Ask the provider about /admin at the gateway or at the sidecar. `until` is its status without credentials."""
+    policy = custom("/admin*", app=place)
+    mesh.apply(settings, policy)
+    try:
+        mesh.wait(path="/admin", until=until)
+        yield
+    finally:
+        mesh.apply(policy, method="DELETE")
+        mesh.wait(path="/admin", until=lambda response: response.backend and "x-checked" not in response.headers)
+
+
+def test_a_grpc_provider_denies_and_changes_requests(mesh):
+    for place in mesh.places:
+        with protected(mesh, place, providers(GRPC), until=401):
+            denied = mesh.request(path="/admin")
+            assert (denied.body, denied.headers["x-why"]) == ("log in", "unknown")
+            headers = {"authorization": "ann", "x-user": "root", "x-forwarded-client-cert": "forged", "x-odd": "\xff"}
+            allowed = mesh.request(path="/admin?secret=1&a=b", host="shop.test", method="POST", headers=headers)
+            received, check = allowed.received, mesh.provider.checks[-1]
+            assert (received["path"], received["headers"]["x-user"]) == ("/admin?a=b&user=ann", "ann")
+            assert ("authorization" in received["headers"], allowed.headers["x-checked"]) == (False, "yes")
+            asked = check.request.http
+            assert (asked.method, asked.host, asked.path) == ("POST", "shop.test", "/admin?secret=1&a=b")
+            assert "forged" not in asked.headers.get("x-forwarded-client-cert", "")
+            assert check.source.principal.rpartition("/svc/")[2] == ("ingress" if place == "api" else "")
+            assert check.source.address.socket_address.address.startswith("127.")
+            assert mesh.request(path="/public").status == 200
+            assert "provider auth allows it" in mesh.command("explain", "http://shop.test/admin")
+            assert "provider" not in mesh.command("explain", "http://shop.test/public")
+
+
+def test_a_large_body_waits_for_the_decision(mesh):
+    body = b"x" * 3_000_000
+    for place in mesh.places:
+        connection = http.client.HTTPConnection(mesh.addresses["ingress"], mesh.port(80), WAIT_S)
+        with protected(mesh, place, providers(GRPC), until=401), closing(connection):
+            connection.request("POST", "/admin", body, {"authorization": "ann"})
+            assert json.load(connection.getresponse())["headers"]["content-length"] == str(len(body))
+
+
+@pytest.mark.parametrize(("fail_open", "status"), [(False, 403), (True, 200)])
+def test_a_grpc_provider_that_fails_or_hangs_denies_unless_it_fails_open(mesh, fail_open, status):
+    for place in mesh.places:
+        with protected(mesh, place, providers(GRPC, timeout="1s", failOpen=fail_open), until=401):
+            for wish in ("fail", "hang"):
+                assert mesh.request(path="/admin", headers={"authorization": wish}).status == status
+
+
+@needs("oauth2-proxy")
+def test_oauth2_proxy_redirects_strangers_and_names_users(mesh, tmp_path):
+    address, issuer = mesh.addresses["login"], "http://127.0.0.1:9"  # only browsers would go there
+    (tmp_path / "users").write_text("ann:{SHA}" + base64.b64encode(hashlib.sha1(b"secret").digest()).decode())
+    flags = (
+        f"--http-address={address}:8080 --upstream=static://200 --htpasswd-file={tmp_path}/users --set-xauthrequest "
+        f"--provider=oidc --skip-oidc-discovery --oidc-issuer-url={issuer} --login-url={issuer}/login "
+        f"--redeem-url={issuer}/token --oidc-jwks-url={issuer}/keys --client-id=a --client-secret=b "
+        f"--cookie-secret={'c' * 32} --email-domain=* --skip-provider-button"
+    )
+    settings = providers(
+        service="login.default.svc.cluster.local",
+        includeRequestHeadersInCheck=["cookie"],
+        headersToUpstreamOnAllow=["x-auth-request-*"],
+        headersToDownstreamOnDeny=["set-cookie"],
+    )
+
+    def as_ann(password):
+        basic = base64.b64encode(f"ann:{password}".encode()).decode()
+        return mesh.request(path="/admin", headers={"authorization": f"Basic {basic}", "x-auth-request-user": "root"})
+
+    with subprocess.Popen(["oauth2-proxy", *flags.split()]) as process:
+        try:
+            wait_until(lambda: listens(address, 8080), timeout_s=WAIT_S)
+            for place in mesh.places:
+                with protected(mesh, place, settings, until=302):
+                    denied = as_ann("wrong").headers
+                    assert denied["location"].startswith(f"{issuer}/login?")
+                    assert denied["set-cookie"].startswith("_oauth2_proxy")
+                    assert as_ann("secret").received["headers"]["x-auth-request-user"] == "ann"
+        finally:
+            process.kill()
+
+
+def test_an_open_connection_follows_a_policy_that_is_added_or_removed(mesh):
+    def status_on(connection):
+        connection.request("GET", "/admin")
+        with connection.getresponse() as response:
+            response.read()
+            return response.status
+
+    before, during = (http.client.HTTPConnection(mesh.addresses["ingress"], mesh.port(80), WAIT_S) for _ in range(2))
+    with closing(before), closing(during):
+        assert status_on(before) == 200
+        with protected(mesh, mesh.places[0], providers(GRPC), until=401):
+            assert status_on(before) in (401, 403)  # Envoy's draining chain has no filter that could ask
+            assert status_on(during) == 401
+        assert status_on(during) == 200
