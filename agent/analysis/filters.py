@@ -5,13 +5,12 @@ from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from agent.jwks.fetch import fetch_keys
-from mesh.authz import Verdict
 from mesh.errors import Unreachable
-from mesh.filters.access import INVALID_JWT, AccessControl, tested_claims
+from mesh.filters.access import ExplainedAccess, tested_claims
 from mesh.filters.base import Call
 from mesh.filters.chain import explain_filters, listener_filters
 from mesh.http.head import RequestHead
-from mesh.jwt.callers import Callers, Identified
+from mesh.jwt.callers import Callers
 from mesh.jwt.rules import KeySource, Provider
 from mesh.names import ServiceRef
 from mesh.proxyconfig.listener import AuthorizationConfig
@@ -29,17 +28,6 @@ class AnyConnection(NamedTuple):
     peer_uri_san: str = ""
 
 
-class _Access(AccessControl):
-    """A listener's rules, without a worker's counters."""
-
-    def authenticate(self, request: RequestHead) -> Identified | None:
-        return None if self.jwt is None else self.jwt.identify(request, time.time())
-
-    def authorize(self, call: Call) -> Verdict:
-        is_rejected = call.jwt is not None and call.jwt.refusal is not None
-        return INVALID_JWT if is_rejected else self.policy.verdict(call.connection.caller, call.request)
-
-
 async def filtered(
     config: AuthorizationConfig,
     caller: ServiceRef,
@@ -48,7 +36,7 @@ async def filtered(
     fetchable: Container[KeySource],
 ) -> tuple[Call, list[str]]:
     """Pass a request through a listener's filters. Also return a message for each key that could not be fetched."""
-    access, call = _Access(http=True), Call(AnyConnection(caller), head, 0.0)
+    access, call = ExplainedAccess(time.time()), Call(AnyConnection(caller), head, 0.0)
     access.ext_authz = config.ext_authz
     access.compile_policy(config)
     access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, fetchable)

@@ -72,6 +72,21 @@ class AccessControl(ABC):
         return replace(DENIED, details=verdict.details), verdict.text + problem
 
 
+class ExplainedAccess(AccessControl):
+    """The rules for `mesh explain`, at the Unix time `now_s`. Only compiled code can derive from a compiled class."""
+
+    def __init__(self, now_s: float) -> None:
+        super().__init__(http=True)
+        self._now_s = now_s
+
+    def authenticate(self, request: RequestHead) -> Identified | None:
+        return None if self.jwt is None else self.jwt.identify(request, self._now_s)
+
+    def authorize(self, call: Call) -> Verdict:
+        is_rejected = call.jwt is not None and call.jwt.refusal is not None
+        return INVALID_JWT if is_rejected else self.policy.verdict(call.connection.caller, call.request)
+
+
 class JwtFilter(HttpFilter):
     """The filter that attaches a request's verified claims. The next one denies an invalid JWT, and counts that."""
 

@@ -11,6 +11,8 @@ from mesh.proxy.replies import Reply
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
+pytestmark = pytest.mark.sources  # the tests derive from a class, and replace a function, that would be compiled
+
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 
 
