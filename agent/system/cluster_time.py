@@ -65,9 +65,12 @@ class ClusterTime:
 
     def update(self, unix_time_s: float, source: str) -> None:
         """Set the cluster's time. `source` names its origin in the log."""
-        apart_s = unix_time_s - self.host_time_s()
-        self._update = self.uptime_s(), unix_time_s, apart_s if abs(apart_s) >= APART_S_MIN else 0.0
+        self.set_offset(unix_time_s - self.host_time_s())
         self._report(source)
+
+    def set_offset(self, ahead_s: float) -> None:
+        """Set how far the cluster's time is ahead of this host's clock now, without logging or notifying."""
+        self._update = self.uptime_s(), self.host_time_s() + ahead_s, ahead_s if abs(ahead_s) >= APART_S_MIN else 0.0
 
     def trust_own(self) -> None:
         """Follow this host's clock, with all its steps. This is for the only voter of a cluster."""

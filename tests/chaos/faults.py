@@ -98,7 +98,7 @@ def deafen(scene: Scene, agent: Agent) -> Iterator[None]:
 
 
 def step_clock(scene: Scene, agent: Agent, seconds: int) -> Iterator[None]:
-    scene.impair(agent, "to", "from")  # a client's workers correct their time only after some seconds
+    scene.impair(agent)
     agent.shift_clock(seconds)
     yield
     agent.shift_clock(0)

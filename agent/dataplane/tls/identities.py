@@ -1,9 +1,11 @@
 """The TLS identities of a worker's sidecars. Sidecars with the same certificate and trust roots share one."""
 
+import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from agent.dataplane.tls.identity import SidecarIdentity
+from agent.system.cluster_time import ClusterTime
 from mesh.errors import ConfigError
 from mesh.proxy.resources import acting_as
 from mesh.proxy.sidecar_config import SidecarConfig, TrustBundle
@@ -21,7 +23,7 @@ class Identities:
 
     def __init__(self) -> None:
         self._identities: dict[IdentityKey, SidecarIdentity] = {}
-        self._clock_ahead_s = 0.0
+        self._time = ClusterTime(time.time)
 
     def of(self, sidecar: SidecarConfig) -> SidecarIdentity:
         """Return the identity of a sidecar of the current configuration."""
@@ -37,7 +39,7 @@ class Identities:
             try:
                 prepared[key] = self._identities.get(key) or SidecarIdentity(
                     sidecar,
-                    clock_ahead_s=self._clock_ahead_s,
+                    cluster_time=self._time,
                     ready=len(self._identities) + len(prepared) < READY_IDENTITIES_MAX,
                 )
             except ConfigError as error:
@@ -60,10 +62,7 @@ class Identities:
 
     def correct_clock(self, ahead_s: float) -> None:
         """Set how far the clock that dates certificates is ahead of this host's."""
-        if ahead_s != self._clock_ahead_s:
-            self._clock_ahead_s = ahead_s
-            for identity in self._identities.values():
-                identity.correct_clock(ahead_s)
+        self._time.set_offset(ahead_s)
 
 
 def _with_linked(sidecars: Iterable[SidecarConfig]) -> list[SidecarConfig]:

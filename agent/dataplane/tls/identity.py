@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.tls.contexts import client_context, peer_chain_der, server_context
 from agent.net.key_exchange import quick_curve
+from agent.system.cluster_time import ClusterTime
 from mesh.authz.peers import peer_caller
 from mesh.ca.svid import Role, Svid, check_chain_size, claimed_id, read_svid, verify_chain
 from mesh.errors import InvalidIdentity
@@ -35,11 +36,13 @@ class SidecarIdentity:
         *,
         clock_ahead_s: float = 0.0,
         ready: bool = True,
+        cluster_time: ClusterTime | None = None,
     ) -> None:
         """Create an identity. `unix_time_s` is this host's clock. For `clock_ahead_s` see `correct_clock`.
 
         With `ready`, the contexts are created now, and otherwise at the first connection. The call that creates them
-        raises ConfigError if the certificate, key or roots are unusable.
+        raises ConfigError if the certificate, key or roots are unusable. With `cluster_time`, the identity corrects its
+        clock before each connection, so that a step of the host's clock fails none.
         """
         self._own = TrustBundle(sidecar.trust_domain, sidecar.datacenter, sidecar.trust_roots_pem)
         self._remote = {(one.trust_domain, one.datacenter): one for one in sidecar.remote_bundles}
@@ -61,6 +64,7 @@ class SidecarIdentity:
         self._judged: OrderedDict[tuple[bytes, str], Svid] = OrderedDict()
         self._chains: dict[tuple[bytes, ...], bool] = {}  # the results of `still_trusts`
         self._clock_ahead_s = clock_ahead_s
+        self._cluster_time = cluster_time
         if ready:
             self.server()
             self.client()
@@ -81,8 +85,15 @@ class SidecarIdentity:
             if context is not None:
                 self._have_dates_checked(context)
 
+    def _follow_clock(self) -> None:
+        if self._cluster_time is not None:
+            ahead_s = self._cluster_time.ahead_s
+            if abs(ahead_s - self._clock_ahead_s) > 1:
+                self.correct_clock(ahead_s)
+
     def now_s(self) -> float:
         """Return the Unix time, corrected to the clock that dates certificates."""
+        self._follow_clock()
         return self._unix_time_s() + self._clock_ahead_s
 
     def _have_dates_checked(self, context: ssl.SSLContext) -> None:
@@ -96,6 +107,7 @@ class SidecarIdentity:
 
     def server(self) -> ssl.SSLContext:
         """Return the context for inbound connections."""
+        self._follow_clock()
         if self._server is None:
             self._server = server_context(*self._material, options=self._incoming)
             self._server.set_alpn_protocols(self._protocols)
@@ -112,12 +124,14 @@ class SidecarIdentity:
 
     def client(self) -> ssl.SSLContext:
         """Return the context for outbound connections."""
+        self._follow_clock()
         if self._client is None:
             self._client = self._quick_client()
         return self._client
 
     def http2_client(self) -> ssl.SSLContext:
         """Return a context like `client` that offers HTTP/2."""
+        self._follow_clock()
         if self._http2_client is None:
             self._http2_client = self._quick_client()
             self._http2_client.set_alpn_protocols(HTTP_PROTOCOLS)
@@ -133,6 +147,7 @@ class SidecarIdentity:
 
     def hosts_client(self) -> ssl.SSLContext:
         """Return a context like `client` with all of this host's groups, for servers that reject the fast curve."""
+        self._follow_clock()
         if self._hosts_client is None:
             self._hosts_client = client_context(*self._material, options=self._outgoing)
             self._have_dates_checked(self._hosts_client)
@@ -143,6 +158,7 @@ class SidecarIdentity:
 
         Each port needs its own: sidecars of one service share an identity, and none may confirm a port that it lacks.
         """
+        self._follow_clock()
         context = self._port_contexts.get((use, protocols))
         if context is None:
             if use == "client":

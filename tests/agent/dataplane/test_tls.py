@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.tls import contexts
 from agent.dataplane.tls.identity import SidecarIdentity
+from agent.system.cluster_time import ClusterTime
 from agent.system.memory_files import as_path
 from mesh.errors import ConfigError, InvalidIdentity
 from mesh.names import service_spiffe_id
@@ -358,6 +359,17 @@ def test_without_memory_files_the_key_file_is_private_and_gone_at_once(tmp_path,
     with pytest.raises(ConfigError):
         contexts.server_context("", "", ROOTS, key_directory=tmp_path)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_step_of_the_hosts_clock_takes_effect_without_the_agent():
+    host_s = NOW
+    cluster_time = ClusterTime(lambda: host_s, lambda: 0.0)
+    cluster_time.set_offset(0.0)
+    config = replace(SIDECAR, certificate_chain_pem=leaf_pem(SOUND), private_key_pem=key_pem(KEY))
+    identity = SidecarIdentity(config, lambda: host_s, cluster_time=cluster_time)
+    for host_s in (NOW - 86_400 * 30, NOW + 86_400 * 30, NOW):  # noqa: B007 - the clock reads it
+        server_side, _ = connect(identity.server(), identity.client())
+        assert (str(identity.client_svid(server_side).spiffe_id), identity.now_s()) == (WEB, NOW)
 
 
 def test_a_host_whose_clock_is_wrong_judges_dates_by_the_clusters():
