@@ -345,6 +345,7 @@ class ResourcesApi(StateFamily):
         return json_response(answer)
 
     async def _explain(self, request: ApiRequest) -> ApiResponse:
+        backend, proposed = await self._to_analyze(request)
         params = request.params
         source, destination = params.get("source"), params.get("destination")
         url, client = params.get("url") or "", params.get("client") or ""
@@ -358,7 +359,6 @@ class ResourcesApi(StateFamily):
         method, path, port = params.get("method") or "GET", params.get("path") or "/", params.get("port") or ""
         if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
             raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
-        backend, proposed = await self._to_analyze(request)
         _require_own_service(request, "" if url else _catalog_name(destination))
         asked = ExplainedRequest(source, destination, method, path, headers, port, params.get("sni") or "", url, client)
         explainer = partial(explain, backend, gather=self._gather)
