@@ -149,11 +149,11 @@ class CatalogReconciler:
             await turn.share()
         known = {fold(member.name) for member in members}
         await self._forget_unknown(known)
-        await self._delete_gateway_tokens()
+        await self._delete_gateway_tokens(known)
 
-    async def _delete_gateway_tokens(self) -> None:
+    async def _delete_gateway_tokens(self, known: set[str]) -> None:
         """Delete the gateways' tokens of the nodes that gossip has not listed for long enough."""
-        now, known = trio.current_time(), {fold(member.name) for member in self._members()}
+        now = trio.current_time()
         nodes = {token.accessor: fold(scope.node) for token, scope in gateway_tokens(self._store.acl)}
         ends_at = {
             node: self._tokens_end_at.get(node, now + LOST_NODE_TOKENS_S) for node in set(nodes.values()) - known
