@@ -49,7 +49,9 @@ async def test_servers_are_shown_as_consul_shows_them() -> None:
         health = await healthy(http)
         await until(lambda: all(one.cluster.voters.all_healthy() for one in cluster.servers()))
         configuration = (await http.get("/v1/operator/raft/configuration")).json()
-        state = (await http.get("/v1/operator/autopilot/state")).json()
+        with trio.fail_after(DEADLINE_S):  # on a busy machine, a server's last contact is sometimes too old
+            while not (state := (await http.get("/v1/operator/autopilot/state")).json())["Healthy"]:
+                await trio.sleep(0.02)
         leader = cluster.leader().cluster.node_id
         assert configuration["Index"] == 0
         for row in configuration["Servers"]:
@@ -69,7 +71,7 @@ async def test_servers_are_shown_as_consul_shows_them() -> None:
             assert (row["SerfStatus"], row["Version"], row["Voter"], row["Healthy"]) == ("alive", "1.22.0", True, True)
             assert row["LastContact"].endswith("s")
             assert row["StableSince"].startswith("20")
-        assert (state["Healthy"], state["Leader"], state["Voters"]) == (True, leader, ["id-s1", "id-s2", "id-s3"])
+        assert (state["Leader"], state["Voters"]) == (leader, ["id-s1", "id-s2", "id-s3"])
         assert state["Servers"][leader]["Status"] == "leader"
 
 

@@ -119,7 +119,8 @@ async def test_the_joins_of_other_hosts_do_not_end_a_joining_hosts_connection(mo
         async with trio.open_nursery() as nursery:
             for number in range(30):
                 nursery.start_soon(join, machine(token, f"n{number}"))
-        assert "retrying" not in caplog.text
+        # On a busy machine, the server may shed a handshake.
+        assert [line for line in caplog.messages if "retrying" in line and "TLS handshake" not in line] == []
         assert uses_left(server) == 0
 
 

@@ -66,7 +66,7 @@ async def two_datacenters(data_dir: Path | str = "") -> AsyncIterator[tuple[Runn
         await close(primary, AclSet(policy()), AclSet(admin), AclSet(AclToken("app", APP, grants=Grants(("app",)))))
         await close(other)
         await join(primary, other)
-        await until(lambda: other.cluster.store.acl.token_of(APP))
+        await until(lambda: other.cluster.store.acl.token_of(APP) and other.cluster._tokens.copies.is_in_touch())
         yield primary, other
 
 

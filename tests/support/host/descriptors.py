@@ -5,7 +5,7 @@ import itertools
 import os
 import resource
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 
 def exhaust_descriptors(pid: int) -> None:
@@ -20,8 +20,12 @@ def no_free_descriptors() -> Iterator[None]:
     """Leave this process without a free descriptor while the context is open."""
     gc.collect()  # it could close one later
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    exhaust_descriptors(os.getpid())
-    try:
+    with ExitStack() as stack:
+        # Earlier tests leave gaps. With a limit at the first of them, closing a higher descriptor would free nothing.
+        highest = max(map(int, os.listdir("/proc/self/fd")))
+        while (filler := os.open(os.devnull, os.O_RDONLY)) <= highest:
+            stack.callback(os.close, filler)
+        os.close(filler)
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        exhaust_descriptors(os.getpid())
         yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
