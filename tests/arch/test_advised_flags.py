@@ -24,12 +24,12 @@ def messages(source: str) -> Iterator[str]:
 
 
 def unknown_flags(line: str) -> list[str]:
-    context, command, words = click.Context(cli, help_option_names=["-h"]), cli, line.split()
+    context, command, words = click.Context(cli), cli, line.split()
     while isinstance(command, click.Group) and words and (inner := command.get_command(context, words[0])):
         command, words = inner, words[1:]
     if command is cli or (isinstance(command, click.Group) and "{}" in words[:1]):
         return []
-    known = {name for one in command.get_params(context) for name in (*one.opts, *one.secondary_opts)}
+    known = {"-h", *(name for one in command.params for name in (*one.opts, *one.secondary_opts))}
     return [flag[0] for word in words if (flag := FLAG.match(word)) and flag[0] not in known]
 
 

@@ -21,11 +21,12 @@ def no_free_descriptors() -> Iterator[None]:
     gc.collect()  # it could close one later
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ExitStack() as stack:
-        # Earlier tests leave gaps. With a limit at the first of them, closing a higher descriptor would free nothing.
+        # With a limit at the first gap, closing a higher descriptor would free nothing. Earlier tests leave gaps, and
+        # a thread that waits in accept() holds a number that /proc does not list and that cannot be filled.
         highest = max(map(int, os.listdir("/proc/self/fd")))
         while (filler := os.open(os.devnull, os.O_RDONLY)) <= highest:
             stack.callback(os.close, filler)
         os.close(filler)
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
-        exhaust_descriptors(os.getpid())
+        resource.setrlimit(resource.RLIMIT_NOFILE, (filler, limits[1]))
         yield
