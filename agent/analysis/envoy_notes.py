@@ -15,13 +15,13 @@ from mesh.proxyconfig.listener import AuthorizationConfig
 from mesh.resources.document import document_of
 from mesh.resources.mesh_wide import workload_policies
 from mesh.state.validation import intentions_of
-from mesh.traffic.fields import lenient_body
+from mesh.traffic.entries.security import ServiceIntentions
 
 
 def has_conditions(entry: ConfigEntry) -> bool:
     """Return True for an AuthorizationPolicy, and for intentions with L7 permissions."""
     if entry.kind == SERVICE_INTENTIONS:
-        return any(source.tables("Permissions") for source in lenient_body(entry).tables("Sources"))
+        return any(source.permissions for source in ServiceIntentions.of(entry).sources)
     return entry.kind == RESOURCE and entry.name.startswith("AuthorizationPolicy/")
 
 

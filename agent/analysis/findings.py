@@ -24,6 +24,7 @@ from mesh.proxyconfig.off_mesh import gateway_service, originates, other_spellin
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
 from mesh.resources.names import home_of
 from mesh.traffic.chain import Chain, Instances, compile_chain
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.traffic.external_hosts import is_external, shown
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule
@@ -138,8 +139,12 @@ def _of_resources(config: EffectiveConfig) -> Iterator[Finding]:
 
 
 def _permissive(config: EffectiveConfig) -> Iterator[Finding]:
-    entries = config.entries
-    subjects = [f"{one.kind} {one.name}" for one in entries.values() if one.body.get("MutualTLSMode") == "permissive"]
+    kinds: dict[str, type[ServiceDefaults | ProxyDefaults]] = {
+        "service-defaults": ServiceDefaults,
+        "proxy-defaults": ProxyDefaults,
+    }
+    bodies = (kinds[one.kind].of(one) for one in config.entries.values() if one.kind in kinds)
+    subjects = [body.where for body in bodies if body.mutual_tls_mode == "permissive"]
     for subject in (*subjects, *(["PeerAuthentication"] if config.policies.is_permissive else [])):
         yield Finding(
             "permissive-mtls",

@@ -11,7 +11,7 @@ from mesh.resources.document import document_of
 from mesh.resources.names import DEFAULT_NAMESPACE, labels_of, reference, selects
 from mesh.resources.translate import translate_or_skip
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.graph import by_name
 from mesh.traffic.service_resources import parse_service
 
@@ -70,8 +70,7 @@ def _defined(entries: Entries) -> Iterator[tuple[tuple[str, str], str]]:
 
 
 def _resolver_subsets(entries: Entries, service: ServiceRef) -> Mapping[str, object]:
-    resolver = entries.get(("service-resolver", fold(service.name)))
-    return Table(resolver.body if resolver else None, "service-resolver").table("Subsets").plain()
+    return ServiceResolver.of(entries.get(("service-resolver", fold(service.name)))).subsets
 
 
 def _folded(service: ServiceRef) -> tuple[str, str]:

@@ -14,7 +14,6 @@ from mesh.errors import ConfigError
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.linked_services import linked_services
 from mesh.names import fold
 from mesh.resources.document import Document, document_of
 from mesh.resources.gateway_api.parents import gateway_parents
@@ -23,8 +22,10 @@ from mesh.resources.review import review
 from mesh.resources.validity import dropped_fields
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import Table, lenient_body
-from mesh.traffic.mesh_tls import mesh_tls
+from mesh.traffic.entries.defaults import MeshEntry, ServiceDefaults
+from mesh.traffic.entries.gateways import TerminatingEntry
+from mesh.traffic.fields import Table
+from mesh.traffic.mesh_tls import mesh_tls_of
 
 _OUTDATED = "outdated-resource"
 _CORRECT = "correct it and apply it again"
@@ -37,7 +38,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
     for one in workloads.all:
         if _ignores_limits(one.node, members):
             nodes.setdefault(fold(one.service), set()).add(one.node)
-    tls = mesh_tls(lenient_body(stored.get(MESH_ENTRY)))
+    tls = mesh_tls_of(MeshEntry.of(stored.get(MESH_ENTRY)))
     if nodes and (tls.incoming, tls.outgoing) != (TlsOptions(), TlsOptions()):
         native = f", such as the Connect-native {some_names(workloads.native)}," if workloads.native else ""
         text = (
@@ -46,7 +47,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
         )
         yield Finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
     for service, older in sorted(nodes.items()):
-        limit_kb = lenient_body(stored.get(("service-defaults", service))).count("MaxRequestHeadersKB")
+        limit_kb = ServiceDefaults.of(stored.get(("service-defaults", service))).max_request_headers_kb
         if 0 < limit_kb * 1024 < HEAD_BYTES_MAX:
             text = (
                 f"MaxRequestHeadersKB takes effect when you upgrade {some_names(older)}. Requests with more than "
@@ -63,8 +64,7 @@ def _ignores_limits(node: str, members: MemberTags) -> bool:
 
 def limits_addresses(entry: ConfigEntry) -> bool:
     """Return whether a config entry is a terminating gateway's, and has `AllowedAddresses`."""
-    links = linked_services(entry).values() if entry.kind == TERMINATING_KIND else ()
-    return any(one.get("AllowedAddresses") for one in links)
+    return entry.kind == TERMINATING_KIND and any(one.allowed_addresses for one in TerminatingEntry.of(entry).services)
 
 
 def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags) -> Iterator[Finding]:

@@ -16,6 +16,7 @@ import msgspec
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.query_descriptions import SHARED_PARAMETERS
+from agent.definitions.entry_shapes import entry_descriptions
 from agent.http.body_types import Schema, describe_body
 from agent.http.permission import ANYBODY
 from agent.http.request import (
@@ -146,25 +147,26 @@ def _body(route: Route, path: str) -> Schema:
         schema = describe_body(route.body)
     else:
         return {"content": {"application/octet-stream": {"schema": _ANY}}}
-    return {"required": True, "content": {JSON_TYPE: {"schema": _described(schema, path, path)}}}
+    return {"required": True, "content": {JSON_TYPE: {"schema": _described(schema, path)}}}
 
 
-def _described(schema: Mapping[str, Any], root: str, owner: str) -> Schema:
+def _described(schema: Mapping[str, Any], path: str) -> Schema:
     """Return a copy of a request body's JSON schema with a description added to each field, including nested fields.
 
-    `root` and `owner` are the keys for looking up the descriptions. `root` is the route's path or the config entry
-    kind. `owner` is the name of the field that contains this schema; at the top level it equals `root`.
+    `path` is the route's path or the config entry kind, followed by `.Field` for each field that contains this schema.
     """
     copy = dict(schema)
     if "oneOf" in schema:
-        copy["oneOf"] = [_described(one, one["title"], one["title"]) for one in schema["oneOf"]]
+        copy["oneOf"] = [_described(one, one["title"]) for one in schema["oneOf"]]
     for key in ("items", "additionalProperties"):
         if isinstance(schema.get(key), dict):
-            copy[key] = _described(schema[key], root, owner)
+            copy[key] = _described(schema[key], path)
     if "properties" in schema:
-        tables = request_descriptions()
-        copy["properties"] = {name: _described(member, root, name) for name, member in schema["properties"].items()}
-        _describe_fields(copy["properties"], tables["*"] | tables.get(owner, {}) | tables.get(f"{root}.{owner}", {}))
+        tables, owner = request_descriptions(), path.rpartition(".")[2]
+        copy["properties"] = {
+            name: _described(member, f"{path}.{name}") for name, member in schema["properties"].items()
+        }
+        _describe_fields(copy["properties"], tables["*"] | tables.get(owner, {}) | tables.get(path, {}))
     return copy
 
 
@@ -178,7 +180,7 @@ def request_descriptions() -> dict[str, dict[str, str]]:
     for owner, texts in by_owner.items():
         for name in texts.pop("_like", "").split():
             by_owner[owner] = _declared_descriptions(resolve_name(name)) | by_owner[owner]
-    return by_owner
+    return by_owner | {path: by_owner.get(path, {}) | texts for path, texts in entry_descriptions()}
 
 
 # -- responses

@@ -19,6 +19,7 @@ from mesh.gateways.key_access import FileKeyRule
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import Answer, GetConfigEntry
 from mesh.traffic.credentials import Credential, CredentialRef
+from mesh.traffic.entries.gateways import FileCertificate
 
 FILE_POLL_S: Final = 1.0
 FILE_READ_S_MAX: Final = 10.0  # a network file system may hang
@@ -94,8 +95,10 @@ class Resolver:
         if entry is None:
             self._set(Credential(problem=missing(ref).message))
         elif entry.kind == "file-system-certificate":
-            certificate, key = (str(entry.body.get(name, "")) for name in ("Certificate", "PrivateKey"))
-            await self._follow_files(CredentialRef("files", certificate_file=certificate, key_file=key))
+            paths = FileCertificate.of(entry)
+            await self._follow_files(
+                CredentialRef("files", certificate_file=paths.certificate, key_file=paths.private_key)
+            )
         elif problem := (unusable_certificate if self._use.with_key else unusable_ca)(ref, material_in(entry)):
             self._set(Credential(problem=problem.message))
         elif self._use.with_key:

@@ -5,7 +5,7 @@ from mesh.errors import ConfigError, InvalidRequest
 from mesh.gateways.certificates import material_in
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.private_keys import HIDDEN_KEY, INLINE_CERTIFICATE, private_key_of
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.gateways import FileCertificate, InlineCertificate
 
 
 def check_certificate(entry: ConfigEntry) -> None:
@@ -13,14 +13,14 @@ def check_certificate(entry: ConfigEntry) -> None:
 
     Raise ConfigError if the certificate or the key cannot be parsed, if the key is weak, or if the two do not match.
     """
-    body = Table(entry.body, f"{entry.kind} {entry.name}")
     if entry.kind == "file-system-certificate":
-        if any("-----BEGIN" in body.text(name) for name in ("Certificate", "PrivateKey")):
-            raise ConfigError(f"{body.where}: Certificate and PrivateKey are paths; for PEM, use {INLINE_CERTIFICATE}")
+        paths = FileCertificate.of(entry)
+        if "-----BEGIN" in paths.certificate or "-----BEGIN" in paths.private_key:
+            raise ConfigError(f"{paths.where}: Certificate and PrivateKey are paths; for PEM, use {INLINE_CERTIFICATE}")
     elif entry.kind == INLINE_CERTIFICATE and private_key_of(entry) == HIDDEN_KEY:
-        certificates_pem(body.text("Certificate"))
+        certificates_pem(InlineCertificate.of(entry).certificate)
     elif entry.kind == INLINE_CERTIFICATE:
-        matching_key_pem(body.text("Certificate"), body.text("PrivateKey"))
+        matching_key_pem(InlineCertificate.of(entry).certificate, InlineCertificate.of(entry).private_key)
 
 
 def require_stored_key(entry: ConfigEntry, current: ConfigEntry | None) -> None:

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from agent.definitions.certificate_check import check_certificate
 from agent.definitions.entry_decoder import EntryDecoder, go_kind
 from agent.definitions.entry_normal import normalize
-from agent.definitions.entry_shapes import KIND_FIELDS, PERMISSION, Always, Kept, Named, Object, Shape
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, Object, Shape, shape_of
 from agent.parsing.notices import collected, is_lenient, notice, refuse
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Code, ConfigError, InvalidRequest, Refused
@@ -20,6 +20,7 @@ from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
 from mesh.resources.token_providers import JWT_PROVIDER, jwt_provider
 from mesh.state.filter import FAILED, FieldTree, Filter
 from mesh.state.validation import SINGLETON_NAMES, require_config_entry
+from mesh.traffic.entries.security import IntentionPermission
 from mesh.traffic.entry_rules import check_entry
 from mesh.traffic.expansion import long_lists
 from mesh.traffic.not_followed import is_set, not_followed, without_effect
@@ -64,10 +65,10 @@ def config_entry(body: object) -> ConfigEntry:
         raise MalformedJson("Kind value in payload is not a string")
     if kind == "sameness-group":
         raise Refused("sameness-groups are an enterprise-only feature")
-    if kind not in KIND_FIELDS:
+    if kind not in KIND_CLASSES:
         raise MalformedJson(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
     given = {name: value for name, value in body.items() if name not in _STORE_FIELDS}
-    fields = EntryDecoder().decode({**_COMMON, **KIND_FIELDS[kind]}, given)
+    fields = EntryDecoder().decode({**_COMMON, **shape_of(KIND_CLASSES[kind])}, given)
     name, meta = fields.pop("Name", ""), fields.pop("Meta", {})
     assert isinstance(name, str)
     assert isinstance(meta, dict)
@@ -146,7 +147,7 @@ def canonical_permissions(value: object) -> list[object]:
 
     Raises MalformedJson if the list is malformed, or InvalidRequest if its regular expressions are too expensive.
     """
-    decoded = EntryDecoder().decode({"Permissions": [PERMISSION]}, {"Permissions": value})
+    decoded = EntryDecoder().decode({"Permissions": [shape_of(IntentionPermission)]}, {"Permissions": value})
     normalize("service-intentions", {"Sources": [decoded]})
     permissions = decoded.get("Permissions", [])
     assert isinstance(permissions, list)
@@ -157,7 +158,7 @@ def canonical_permissions(value: object) -> list[object]:
 
 def entry_schema() -> Schema:
     """Return the JSON schema of a PUT body, with one alternative per kind."""
-    return {"oneOf": [_kind_schema(kind, fields) for kind, fields in KIND_FIELDS.items()]}
+    return {"oneOf": [_kind_schema(kind, shape_of(one)) for kind, one in KIND_CLASSES.items()]}
 
 
 def _kind_schema(kind: str, fields: Object) -> Schema:

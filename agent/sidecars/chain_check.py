@@ -38,9 +38,9 @@ from mesh.state.validation import intentions_of
 from mesh.traffic.chain import Chain, ChainTarget, Instances, compile_chain
 from mesh.traffic.consul import CHAIN_KINDS
 from mesh.traffic.effective import Entries, is_http_like
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.traffic.expansion import check_chain_sizes
 from mesh.traffic.external_hosts import wildcards_over
-from mesh.traffic.fields import Table
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import by_name
 from mesh.traffic.graph_change import EXPORTED, Key, check_change, check_effects
@@ -76,12 +76,12 @@ async def computed(entries: Entries, compute: Callable[[], ResultT], *, rows: in
 def _check_entry_served(key: Key, config: EffectiveConfig, datacenter: str) -> None:
     """Raise ConfigError if workers would reject a config entry, and with it every later change of endpoints."""
     kind, service = key
-    body = Table(config.entries[key].body, f"{kind} {service}")
-    called = (service, *(one.text("Name") for one in body.table("UpstreamConfig").tables("Overrides")))
+    overrides = ServiceDefaults.of(config.entries[key]).upstream_config.overrides if kind == "service-defaults" else ()
+    called = (service, *(one.name for one in overrides))
     alone = EffectiveConfig({key: config.entries[key]})
     _check_served(service, called, alone, config if kind in _ROUTING else alone, datacenter)
-    logs = body.table("AccessLogs")
-    problem = log_format_problem(logs.text("TextFormat"), logs.text("JSONFormat"))
+    logs = ProxyDefaults.of(config.entries[key] if kind == "proxy-defaults" else None).access_logs
+    problem = log_format_problem(logs.text_format, logs.json_format)
     refuse_if(problem, f"{logs.where}: {problem}")
 
 

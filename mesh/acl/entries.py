@@ -9,6 +9,7 @@ from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, WILDCARD
 from mesh.state.config import ConfigTable
 from mesh.state.validation import PROXY_KINDS
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 
 _By = Literal["service", "intention", "mesh", "anybody", "any service"]
 
@@ -101,31 +102,24 @@ def require_intentions_kept(
     if old.meta.get(MODE_KEY) != new.meta.get(MODE_KEY):
         change = f"changes Meta {MODE_KEY} (audit mode)"
     elif kind == "service-defaults":  # proxy-defaults needs mesh:write, which is enough for these settings
-        change = _bypass_added(old, new, stored.get("proxy-defaults", "global") or nothing)
+        general = ProxyDefaults.of(stored.get("proxy-defaults", "global"))
+        change = _bypass_added(ServiceDefaults.of(old), ServiceDefaults.of(new), general)
     if change and not rights.allows("intention", "write", destination):
         denial, separator, remedy = str(rights.denial("intention", "write", destination)).partition(". T")
         raise PermissionDenied(f"{denial}, which is required because this {kind} write {change}{separator}{remedy}")
 
 
-def _bypass_added(old: ConfigEntry, new: ConfigEntry, general: ConfigEntry) -> str:
+def _bypass_added(old: ServiceDefaults, new: ServiceDefaults, general: ProxyDefaults) -> str:
     """Describe how changing a service-defaults entry from `old` to `new` lets callers bypass intentions.
 
     Return "" if the change adds no bypass. `general` is the proxy-defaults entry, which supplies the default mTLS mode.
     """
-    before, after = (one.body.get("MutualTLSMode") or general.body.get("MutualTLSMode") for one in (old, new))
+    before, after = (one.mutual_tls_mode or general.mutual_tls_mode for one in (old, new))
     if after == "permissive" and before != "permissive":
         return "turns on permissive mTLS"
-    exposed = list(_exposed(old))
-    return "exposes a path without intentions" if any(one not in exposed for one in _exposed(new)) else ""
-
-
-def _exposed(entry: ConfigEntry) -> Iterator[object]:
-    expose = entry.body.get("Expose")
-    if isinstance(expose, dict):
-        if expose.get("Checks"):
-            yield "Checks"
-        paths = expose.get("Paths")
-        yield from paths if isinstance(paths, list | tuple) else ()
+    exposed = [one.json for one in old.expose.paths]
+    is_added = new.expose.checks > old.expose.checks or any(one.json not in exposed for one in new.expose.paths)
+    return "exposes a path without intentions" if is_added else ""
 
 
 def services_named_in(value: object) -> Iterator[str]:

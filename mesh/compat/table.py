@@ -360,6 +360,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "OUTBOUND_LAST_S": "agent.dataplane.process.shutdown:OUTBOUND_LAST_S",
         "SAMPLES_AT_ONCE": "agent.dataplane.process.responder:SAMPLES_AT_ONCE",
     },
+    "agent.definitions.entry_shapes": {
+        "KIND_FIELDS": "agent.definitions.released:KIND_FIELDS",
+        "PERMISSION": "agent.definitions.released:PERMISSION",
+        "ROUTE": "agent.definitions.released:ROUTE",
+    },
     "agent.definitions.registration": {"configured_watches": "agent.watches.definition:configured_watches"},
     "agent.host": {
         "Host": "agent.host.host:Host",
@@ -439,6 +444,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "http_rate_limit": "mesh.filters.rate_limit.envoy:http_rate_limit",
         "token_bucket": "mesh.filters.rate_limit.envoy:token_bucket",
     },
+    "mesh.gateways.consul.jwt": {"requirement_in": "mesh.compat.entry_tables:requirement_in"},
+    "mesh.gateways.consul.settings": {
+        "sds_certificate": "mesh.compat.entry_tables:sds_certificate",
+        "target_policies": "mesh.compat.entry_tables:target_policies",
+        "tls_options": "mesh.compat.entry_tables:tls_options",
+    },
     "mesh.filters.faults.filter": {
         "mirror_targets": "mesh.filters.mirror.filter:mirror_targets",
         "shadow_authority": "mesh.filters.mirror.filter:shadow_authority",
@@ -503,7 +514,23 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "NAMESPACED": "mesh.compat.chain:NAMESPACED",
         "SERVICE_PORTS": "mesh.compat.chain:SERVICE_PORTS",
         "compile_chain": "mesh.compat.chain:compile_chain",
+        "header_edits": "mesh.compat.entry_tables:header_edits",
+        "header_matches": "mesh.compat.entry_tables:header_matches",
+        "path_match": "mesh.compat.entry_tables:path_match",
+        "retry_policy": "mesh.compat.entry_tables:retry_policy",
+        "route_match": "mesh.compat.entry_tables:route_match",
+        "text_match": "mesh.compat.entry_tables:text_match",
+        "timeouts": "mesh.compat.entry_tables:timeouts",
     },
+    "mesh.traffic.fields": {"lenient_body": "mesh.compat.entry_tables:lenient_body"},
+    "mesh.traffic.gateway_rules": {"GATEWAY_RULES": "mesh.compat.entry_tables:GATEWAY_RULES"},
+    "mesh.traffic.mesh_tls": {"mesh_tls": "mesh.compat.entry_tables:mesh_tls"},
+    "mesh.traffic.resolver": {
+        "load_balancing": "mesh.compat.entry_tables:load_balancing",
+        "passive_health_check": "mesh.compat.entry_tables:passive_health_check",
+        "rate_limit": "mesh.compat.entry_tables:rate_limit",
+    },
+    "mesh.traffic.rule_checks": {"check_tls": "mesh.compat.entry_tables:check_tls"},
     "mesh.traffic.service_ports": {
         "at_port": "mesh.compat.service_ports:at_port",
         "named_ports": "mesh.compat.service_ports:named_ports",

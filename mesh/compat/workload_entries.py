@@ -7,6 +7,7 @@ from typing import cast
 from msgspec.structs import astuple, replace
 
 from mesh.authz import SourceRule
+from mesh.compat.entry_tables import lenient_body
 from mesh.effective import config
 from mesh.effective.workload import MESH_ENTRY, consul_access_log, workload_config
 from mesh.jwt.rules import Provider
@@ -17,7 +18,7 @@ from mesh.resources.document import Document
 from mesh.resources.mesh_wide import Workload, WorkloadPolicies, mesh_access_log, workload_policies
 from mesh.resources.names import selects
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries
-from mesh.traffic.fields import Table, lenient_body
+from mesh.traffic.fields import Table
 
 SAID = ("documents", "mesh")
 GENERAL = (*config.MESH_WIDE_KEYS, SAID)

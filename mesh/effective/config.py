@@ -11,6 +11,7 @@ from mesh.resources.mesh_wide import WorkloadPolicies
 from mesh.resources.names import Homes
 from mesh.resources.translate import Translation
 from mesh.traffic.effective import PROXY_DEFAULTS, EntryKey, TrafficConfig, differing
+from mesh.traffic.entries.defaults import MeshEntry
 
 MESH_WIDE_KEYS = (PROXY_DEFAULTS, MESH_ENTRY)  # the config entries that apply to every workload
 
@@ -59,8 +60,7 @@ def changes(before: EffectiveConfig, after: EffectiveConfig) -> Changes:
 
 def require_permissive_allowed(before: EffectiveConfig, after: EffectiveConfig) -> None:
     """Raise ConfigError if resources newly accept plaintext connections, and the `mesh` entry does not allow that."""
-    mesh = after.entries.get(MESH_ENTRY)
-    allowed = mesh is not None and mesh.body.get("AllowEnablingPermissiveMutualTLS") is True
+    allowed = MeshEntry.of(after.entries.get(MESH_ENTRY)).allow_enabling_permissive_mutual_tls
     if after.policies.is_permissive and not before.policies.is_permissive and not allowed:
         raise ConfigError(
             "PeerAuthentication: PERMISSIVE accepts callers without a certificate; enable it with the config entry "

@@ -13,8 +13,7 @@ from mesh.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE
 from mesh.resources.translate import Translation
 from mesh.traffic.effective import is_http_like
 from mesh.traffic.external_hosts import is_external, shown
-from mesh.traffic.fields import lenient_body
-from mesh.traffic.neutral import SERVICE_TRAFFIC
+from mesh.traffic.neutral import SERVICE_TRAFFIC, stored_routes
 from mesh.traffic.service_resources import DestinationSet, ExportTo, RouteSet, service_label
 
 
@@ -44,7 +43,7 @@ def conflicts(mine: Translation, config: EffectiveConfig, *, once: bool = False)
     for service in (*mine.routes, *mine.parts):
         for kind in ("service-router", "service-splitter", SERVICE_TRAFFIC):
             entry = config.entries.get((kind, fold(service_label(service))))
-            if entry and (kind != SERVICE_TRAFFIC or "hosts" in lenient_body(entry).table("Traffic").table("routes")):
+            if entry and (kind != SERVICE_TRAFFIC or "hosts" in stored_routes(entry)):
                 yield f"this resource overrides the routes in the {kind} of {service.name}"
     for label in sorted(map(service_label, mine.http)):
         protocol = config.service(label).protocol.value

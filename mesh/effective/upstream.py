@@ -23,13 +23,16 @@ from mesh.model.catalog import Upstream
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.traffic.chain import Chain, ChainTarget
-from mesh.traffic.fields import LenientTable, Table, lenient_body
+from mesh.traffic.entries.defaults import InstanceRateLimit, PassiveHealthCheck, ServiceDefaults, UpstreamSettings
+from mesh.traffic.entries.schema import Settings
+from mesh.traffic.fields import LenientTable, Table, positive
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection, RateLimit
 from mesh.traffic.ports import Port, policy_at
-from mesh.traffic.resolver import passive_health_check, rate_limit
+from mesh.traffic.resolver import outlier_detection_of, rate_limit_of
 
 ValueT = TypeVar("ValueT")
+SettingsT = TypeVar("SettingsT", bound=Settings)
 
 _ROUND_ROBIN = LoadBalancing("round_robin")
 
@@ -77,51 +80,44 @@ def upstream_config(
     upstream: Upstream, service_defaults: ConfigEntry | None, warnings: list[str], proxy_gateway_mode: str = ""
 ) -> UpstreamConfig:
     """Return an upstream's settings, given the caller's service-defaults. An invalid setting adds a warning."""
-    name = upstream.destination_name
-    settings = lenient_body(service_defaults).table("UpstreamConfig")
-    mode = proxy_gateway_mode or _mode(settings.table("Defaults")) or _mode(lenient_body(service_defaults))
-    for override in _overrides(upstream, settings):
-        mode = _mode(override) or mode
+    defaults = ServiceDefaults.of(service_defaults)
+    mode = proxy_gateway_mode or defaults.upstream_config.defaults.mesh_gateway.mode or defaults.mesh_gateway.mode
+    for override in _overrides(upstream, defaults):
+        mode = override.mesh_gateway.mode or mode
     values = upstream_values(upstream, service_defaults)
 
-    def converted(convert: Callable[[Table], ValueT], field: str, where: str) -> ValueT:
+    def converted(convert: Callable[[SettingsT], ValueT], kind: type[SettingsT], field: str, where: str) -> ValueT:
         try:
-            return convert(Table(values.get(field), where))
+            return convert(kind.decode(Table(values.get(field), where)))
         except ConfigError as error:
-            warnings.append(f"upstream {name}: {error}")
-            return convert(Table(None, where))
+            warnings.append(f"upstream {upstream.destination_name}: {error}")
+            return convert(kind.missing())
 
-    given = LenientTable(values)
-    limits = given.table("Limits")
+    given, registered = UpstreamSettings.decode(Table(values, "")), LenientTable(camel_cased(upstream.config))
+    limits = given.limits.max_connections, given.limits.max_pending_requests, given.limits.max_concurrent_requests
     return UpstreamConfig(
-        protocol=given.text("Protocol"),
-        registered_protocol=LenientTable(camel_cased(upstream.config)).text("Protocol"),
-        service_port=given.count("ServicePort"),
-        connect_timeout_s=given.milliseconds("ConnectTimeoutMs"),
-        limits=Limits(*map(limits.count, ("MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"))),
-        outlier=converted(passive_health_check, "PassiveHealthCheck", "PassiveHealthCheck"),
-        rate_limit=converted(rate_limit, "RateLimit", "rate_limit"),
+        protocol=given.protocol,
+        registered_protocol=registered.text("Protocol"),
+        service_port=registered.count("ServicePort"),
+        connect_timeout_s=positive(given.connect_timeout_ms) / 1000.0,
+        limits=Limits(*map(positive, limits)),
+        outlier=converted(outlier_detection_of, PassiveHealthCheck, "PassiveHealthCheck", "PassiveHealthCheck"),
+        rate_limit=converted(rate_limit_of, InstanceRateLimit, "RateLimit", "rate_limit"),
         gateway_mode=upstream.mesh_gateway_mode or mode,
     )
 
 
 def upstream_values(upstream: Upstream, service_defaults: ConfigEntry | None) -> dict[str, object]:
     """Return the merged settings of an upstream, with the names that service-defaults has for them."""
-    settings = lenient_body(service_defaults).table("UpstreamConfig")
-    values = settings.table("Defaults").plain()
-    for override in _overrides(upstream, settings):
-        values |= override.plain()
-    return values | camel_cased(upstream.config)
+    defaults = ServiceDefaults.of(service_defaults)
+    levels = (one.json or {} for one in (defaults.upstream_config.defaults, *_overrides(upstream, defaults)))
+    return {name: value for level in levels for name, value in level.items()} | camel_cased(upstream.config)
 
 
-def _overrides(upstream: Upstream, settings: LenientTable) -> list[LenientTable]:
+def _overrides(upstream: Upstream, defaults: ServiceDefaults) -> list[UpstreamSettings]:
     wanted = fold(upstream.destination_name), upstream.destination_peer
-    overrides = settings.tables("Overrides") if upstream.is_to_service else ()
-    return [one for one in overrides if (fold(one.text("Name")), one.text("Peer")) == wanted]
-
-
-def _mode(settings: LenientTable) -> str:
-    return settings.table("MeshGateway").text("Mode")
+    overrides = defaults.upstream_config.overrides if upstream.is_to_service else ()
+    return [one for one in overrides if (fold(one.name), one.peer) == wanted]
 
 
 def camel_cased(values: Mapping[str, object]) -> dict[str, object]:

@@ -28,7 +28,7 @@ from mesh.resources.mesh_wide import MtlsMode, Workload, WorkloadPolicies
 from mesh.resources.names import DEFAULT_NAMESPACE, is_among, selects
 from mesh.resources.token_providers import Authentication
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, EntryKey
-from mesh.traffic.fields import lenient_body
+from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults, ServiceDefaults
 from mesh.traffic.sources import Sourced, entry_source
 
 ValueT = TypeVar("ValueT")
@@ -209,16 +209,16 @@ def _first(selected: Iterable[Workload], read: Callable[[Workload], ValueT | Non
     return next((Sourced(value, one.source) for one in selected if (value := read(one)) is not None), None)
 
 
-def _mtls(*defaults: ConfigEntry | None) -> Sourced[MtlsMode]:
-    for entry in filter(None, defaults):
-        if mode := lenient_body(entry).text("MutualTLSMode"):
+def _mtls(own: ConfigEntry | None, general: ConfigEntry | None) -> Sourced[MtlsMode]:
+    for entry, body in ((own, ServiceDefaults.of(own)), (general, ProxyDefaults.of(general))):
+        if entry and (mode := body.mutual_tls_mode):
             return Sourced("permissive" if mode == "permissive" else "strict", entry_source(entry))
     return Sourced("strict")
 
 
 def _mesh_only(entries: Entries) -> Sourced[bool]:
     entry = entries.get(MESH_ENTRY)
-    if entry is not None and lenient_body(entry).table("TransparentProxy").flag("MeshDestinationsOnly"):
+    if entry is not None and MeshEntry.of(entry).transparent_proxy.mesh_destinations_only:
         return Sourced(value=True, source=entry_source(entry))
     return Sourced(value=False)
 
@@ -228,14 +228,14 @@ def consul_access_log(proxy_defaults: ConfigEntry | None, warnings: list[str]) -
 
     DisableListenerLogs has nothing to turn off: a connection that matches no listener is never logged.
     """
-    settings = lenient_body(proxy_defaults).table("AccessLogs")
-    if proxy_defaults is None or not settings.flag("Enabled"):
+    settings = ProxyDefaults.of(proxy_defaults).access_logs
+    if proxy_defaults is None or not settings.enabled:
         return Sourced(AccessLogConfig())
-    kind = settings.text("Type")
-    path = settings.text("Path") if kind == "file" else _LOG_PATHS.get(kind, "")
+    kind = settings.type
+    path = settings.path if kind == "file" else _LOG_PATHS.get(kind, "")
     if not path:
         given = "has no Path" if kind == "file" else f"has the unknown type {kind!r}"
         warnings.append(f"proxy-defaults: the access log {given}, so nothing is logged")
-    text_format, json_format = settings.text("TextFormat"), settings.text("JSONFormat")
+    text_format, json_format = settings.text_format, settings.json_format
     log = AccessLogConfig(path, text_format, json_format if text_format else json_format or "consul")
     return Sourced(log, entry_source(proxy_defaults))

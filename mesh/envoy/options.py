@@ -14,8 +14,8 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.proxy.trace_context import TraceForm
-from mesh.traffic.fields import lenient_body
-from mesh.traffic.not_followed import CENTRAL_OVERRIDES
+from mesh.traffic.entries.defaults import ServiceDefaults
+from mesh.traffic.not_followed import central_overrides
 
 BALANCE_INBOUND: Final = "balance_inbound_connections"
 BALANCE_OUTBOUND: Final = "balance_outbound_connections"
@@ -47,13 +47,13 @@ class Options(msgspec.Struct, frozen=True):
 def options_for(proxy: Proxy, shared: WorkerConfig, service_defaults: ConfigEntry | None = None) -> Options:
     """Return the options of a proxy. `proxy` must already include the values of proxy-defaults."""
     upstreams = {one.local_bind_port: _envoy_keys(one.config) for one in proxy.upstreams if one.local_bind_port}
-    central = lenient_body(service_defaults).table("UpstreamConfig")
-    defaults, overrides = central.table("Defaults"), central.tables("Overrides")
+    central = ServiceDefaults.of(service_defaults)
+    defaults, overrides = central.upstream_config.defaults, central.upstream_config.overrides
     general = proxy.config.get(BALANCE_OUTBOUND)
     balance = {
         one.local_bind_port: upstream_values(one, service_defaults).get(_BALANCE_FIELD) or general
         for one in proxy.upstreams
-    } | {0: defaults.text(_BALANCE_FIELD) or general}
+    } | {0: defaults.balance_outbound_connections or general}
     declared = {(fold(one.destination_name), one.destination_peer): one.local_bind_port for one in proxy.upstreams}
     settings = [
         (one.destination_name, one.local_bind_port, key)
@@ -61,9 +61,10 @@ def options_for(proxy: Proxy, shared: WorkerConfig, service_defaults: ConfigEntr
         for key in filter(one.config.get, (*UPSTREAM_OVERRIDES, BALANCE_OUTBOUND))
     ]
     settings += (
-        (one.text("Name"), declared.get((fold(one.text("Name")), one.text("Peer")), 0), _BALANCE_FIELD)
+        (one.name, declared.get((fold(one.name), one.peer), 0), _BALANCE_FIELD)
         for one in overrides
-        if one.text(_BALANCE_FIELD) and proxy.mode == "transparent"  # otherwise only declared upstreams are called
+        if one.balance_outbound_connections
+        and proxy.mode == "transparent"  # otherwise only declared upstreams are called
     )
     return Options(
         _envoy_keys(proxy.config) | {key: proxy.config[key] for key in _BALANCE_KEYS if proxy.config.get(key)},
@@ -76,9 +77,7 @@ def options_for(proxy: Proxy, shared: WorkerConfig, service_defaults: ConfigEntr
         upstreams={one.local_bind_port: (one.destination_name, one.datacenter) for one in proxy.upstreams},
         outbound_balance={port: one for port, one in balance.items() if one},
         upstream_settings=tuple(settings),
-        central_overrides=tuple(
-            field for field in CENTRAL_OVERRIDES if any(one.text(field) for one in (defaults, *overrides))
-        ),
+        central_overrides=central_overrides(central),
     )
 
 

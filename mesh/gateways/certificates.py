@@ -16,6 +16,7 @@ from mesh.names import fold
 from mesh.resources.document import document_of
 from mesh.resources.stored_credentials import CONFIG_MAP, SECRET, Material, material_of
 from mesh.traffic.credentials import CredentialRef
+from mesh.traffic.entries.gateways import InlineCertificate
 
 
 class Unusable(msgspec.Struct, frozen=True):
@@ -70,8 +71,9 @@ def material_in(entry: ConfigEntry) -> Material:
         return material_of(document_of(entry))
     if entry.kind != "inline-certificate":
         return Material()
+    body = InlineCertificate.of(entry)
     try:
-        return Material(certificates_pem(str(entry.body.get("Certificate"))), str(entry.body.get("PrivateKey") or ""))
+        return Material(certificates_pem(body.certificate), body.private_key)
     except ConfigError as error:
         return Material(certificate_problem=str(error))
 

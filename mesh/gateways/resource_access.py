@@ -32,8 +32,8 @@ from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS
 from mesh.state.config import ConfigTable
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import Table, lenient_body
-from mesh.traffic.gateways import HTTP_ROUTE, INGRESS, TCP_ROUTE
+from mesh.traffic.fields import Table
+from mesh.traffic.gateways import HTTP_ROUTE, INGRESS, TCP_ROUTE, routed_services
 
 _SELECTING_KINDS: Final = (*SECURITY_KINDS, "Telemetry")
 TEAM_KINDS: Final = (*ROUTE_KINDS, "VirtualService", "DestinationRule", "Canary", "ReferenceGrant", *_SELECTING_KINDS)
@@ -151,9 +151,7 @@ def _hops(entry: ConfigEntry) -> Mapping[str, tuple[str, ...]]:
         if entry.kind in ROUTING_KINDS:
             sources, targets = (entry.name,), services_named_in(entry.body)
         elif entry.kind in (INGRESS, HTTP_ROUTE, TCP_ROUTE):  # a wildcard exposes the other team's service anyway
-            body = lenient_body(entry)
-            parts = (body, *body.tables("Listeners"), *body.tables("Rules"))
-            sources, targets = (_GATEWAY,), (one.text("Name") for part in parts for one in part.tables("Services"))
+            sources, targets = (_GATEWAY,), routed_services(entry)
         elif entry.kind == RESOURCE and entry.name.startswith(ROUTE_PREFIXES):
             with suppress(ConfigError):
                 route = document_of(entry)

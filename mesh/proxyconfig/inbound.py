@@ -30,11 +30,12 @@ from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.remote_trust import calling_peers
 from mesh.proxyconfig.upstreams import needs_http2, supported
 from mesh.resources.token_providers import asks_for_users, providers_in, providers_named, with_keys
-from mesh.traffic.consul import path_match
+from mesh.traffic.consul import path_match_of
 from mesh.traffic.effective import Entries, is_http_like
-from mesh.traffic.fields import LenientTable, Table, lenient_body
+from mesh.traffic.entries.defaults import MeshEntry, ServiceDefaults
+from mesh.traffic.fields import LenientTable
 from mesh.traffic.policy import RateLimit
-from mesh.traffic.resolver import rate_limit
+from mesh.traffic.resolver import rate_limit_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 
 
@@ -195,7 +196,7 @@ def _forward_client_cert(facts: SidecarFacts, proxy: Proxy, warnings: list[str])
     it. Sidecars send no such header, so appending would only let a client without a sidecar prepend other identities to
     its own.
     """
-    if lenient_body(facts.config.entries.get(MESH_ENTRY)).table("HTTP").flag("SanitizeXForwardedClientCert"):
+    if MeshEntry.of(facts.config.entries.get(MESH_ENTRY)).http.sanitize_x_forwarded_client_cert:
         return "sanitize"
     given = proxy.config.get("forward_client_cert") or "sanitize_set"
     try:
@@ -235,16 +236,16 @@ def path_policy(entries: Entries, warnings: list[str]) -> PathPolicy:
 
     Only the steps that depend on the application are configurable. All other normalization is always applied.
     """
-    given = lenient_body(entries.get(MESH_ENTRY)).table("HTTP").table("Incoming").table("RequestNormalization")
-    action = given.text("PathWithEscapedSlashesAction")
+    given = MeshEntry.of(entries.get(MESH_ENTRY)).http.incoming.request_normalization
+    action = given.path_with_escaped_slashes_action
     escaped = _ESCAPED_SLASHES.get(action, "reject")
     if action not in _ESCAPED_SLASHES:
         warnings.append(f"PathWithEscapedSlashesAction {action} is unknown: paths with escaped slashes are rejected")
-    if given.flag("InsecureDisablePathNormalization"):
+    if given.insecure_disable_path_normalization:
         warnings.append("InsecureDisablePathNormalization is not supported: paths are always normalised")
-    if given.text("HeadersWithUnderscoresAction") not in ("", "ALLOW"):
+    if given.headers_with_underscores_action not in ("", "ALLOW"):
         warnings.append("HeadersWithUnderscoresAction is not supported: such headers are forwarded")
-    return PathPolicy(merge_slashes=given.flag("MergeSlashes"), escaped_slashes=escaped)
+    return PathPolicy(merge_slashes=given.merge_slashes, escaped_slashes=escaped)
 
 
 class _RateLimits(TypedDict):
@@ -258,20 +259,18 @@ def _rate_limits(service_defaults: ConfigEntry | None, warnings: list[str]) -> _
     One limit applies to each request: that of the first of `Routes` that matches its path, or else the instance's.
     """
     try:
-        limits = (
-            Table(lenient_body(service_defaults).plain(), "service-defaults").table("RateLimits").table("InstanceLevel")
-        )
+        limits = ServiceDefaults.of(service_defaults).rate_limits.checked().instance_level
         rules = []
-        for route in limits.tables("Routes"):
-            path = path_match(route)
+        for route in limits.routes:
+            path = path_match_of(route)
             rules.append(
                 Rule(
                     Forward((WeightedTarget(LOCAL_APPLICATION),)),
                     matches=(RouteMatch(path=path),) if path is not None else (),
-                    rate_limit=rate_limit(route),
+                    rate_limit=rate_limit_of(route),
                 )
             )
-        limit = rate_limit(limits)
+        limit = rate_limit_of(limits)
         if not rules:
             return {"rate_limit": limit, "routes": RouteTable()}
         others = Rule(Forward((WeightedTarget(LOCAL_APPLICATION),)), rate_limit=limit)

@@ -47,6 +47,7 @@ from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.remote_endpoints import dialable
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name
+from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.fields import LenientTable
 from mesh.traffic.policy import LoadBalancing, Probation
 
@@ -191,8 +192,8 @@ def _service(
         for row in rows
         if not is_unmeshed(row.service) and is_server_name(_address_of(row)) and 1 <= row.service.port <= 65535
     ]
-    settings, warnings = LenientTable(resolver and resolver.body), []
-    subsets, default = settings.named_tables("Subsets"), settings.text("DefaultSubset")
+    settings, warnings = ServiceResolver.of(resolver), []
+    subsets, default = settings.subsets, settings.default_subset
     base = replace(relay, service=name, datacenter=zone[0])
     own_name = service_server_name(name, *zone).lower()
     instances = tuple(
@@ -204,11 +205,11 @@ def _service(
     others = [row for row in usable if row.service.kind != TERMINATING_KIND]
     for key, subset in subsets.items():
         try:
-            chosen = matching_instances(others, subset.text("Filter"), zone[0])
+            chosen = matching_instances(others, subset.filter, zone[0])
         except ConfigError as error:
             warnings.append(f"the subset {key} of {name} is not routed: {error}")
             continue
-        endpoints = tuple(_endpoint(row, only_passing=subset.flag("OnlyPassing")) for row in (*chosen, *gateways))
+        endpoints = tuple(_endpoint(row, only_passing=subset.only_passing) for row in (*chosen, *gateways))
         names = (f"{key.lower()}.{own_name}", own_name) if key == default else (f"{key.lower()}.{own_name}",)
         targets.append(replace(base, name=f"{key}.{name}", endpoints=endpoints, server_names=names))
     return _Service(rows, resolver, tuple(targets), _ip_addresses(map(_address_of, usable)), tuple(warnings))

@@ -8,17 +8,7 @@ from mesh.model.catalog import Expose, ExposedPath, Proxy, ProxyMode, Transparen
 from mesh.model.owners import is_registration_only
 from mesh.names import fold
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, traffic_config
-from mesh.traffic.fields import LenientTable, lenient_body
-
-# Fields of service-defaults that are keys of a proxy's opaque configuration.
-_SETTINGS = {
-    "Protocol": "protocol",
-    "MaxInboundConnections": "max_inbound_connections",
-    "LocalConnectTimeoutMs": "local_connect_timeout_ms",
-    "LocalRequestTimeoutMs": "local_request_timeout_ms",
-    "MaxRequestHeadersKB": "max_request_headers_kb",
-    "BalanceInboundConnections": "balance_inbound_connections",
-}
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 
 
 def with_defaults(proxy: Proxy, entries: Entries | TrafficConfig) -> Proxy:
@@ -30,15 +20,15 @@ def with_defaults(proxy: Proxy, entries: Entries | TrafficConfig) -> Proxy:
     config = traffic_config(entries)
     mode, settings, expose = proxy.mode, proxy.transparent_proxy, proxy.expose
     port, directly = settings.outbound_listener_port, settings.dialed_directly
-    for key in (("service-defaults", fold(proxy.destination_service_name)), PROXY_DEFAULTS):
-        if key in config.entries:
-            body = lenient_body(config.entries[key])
-            mode = mode or _mode(body.text("Mode"))
-            transparent = body.table("TransparentProxy")
-            port = port or transparent.count("OutboundListenerPort")
-            directly = directly or transparent.flag("DialedDirectly")
-            exposed = _exposed(body.table("Expose"))
-            expose = Expose(expose.checks or exposed.checks, expose.paths or exposed.paths)
+    own = ServiceDefaults.of(config.entries.get(("service-defaults", fold(proxy.destination_service_name))))
+    for body in (own, ProxyDefaults.of(config.entries.get(PROXY_DEFAULTS))):
+        mode = mode or _mode(body.mode)
+        port = port or body.transparent_proxy.outbound_listener_port
+        directly = directly or body.transparent_proxy.dialed_directly
+        paths = (
+            ExposedPath(one.path, one.listener_port, one.local_path_port, one.protocol) for one in body.expose.paths
+        )
+        expose = Expose(expose.checks or body.expose.checks, expose.paths or tuple(paths))
     return replace(
         proxy,
         mode=mode,
@@ -51,22 +41,20 @@ def with_defaults(proxy: Proxy, entries: Entries | TrafficConfig) -> Proxy:
 def _opaque_config(proxy: Proxy, traffic: TrafficConfig) -> dict[str, object]:
     """Return the merged opaque configuration. An empty value in the registration counts as not set."""
     service = traffic.service(proxy.destination_service_name)
-    general, own = traffic.entries.get(PROXY_DEFAULTS), service.entry("service-defaults")
-    config = lenient_body(general).table("Config").plain()
-    config = {key: value for key, value in config.items() if not is_registration_only(key, value)}
-    if own is not None:
-        config |= {key: own.body[field] for field, key in _SETTINGS.items() if own.body.get(field)}
+    general, own = ProxyDefaults.of(traffic.entries.get(PROXY_DEFAULTS)).config, service.defaults
+    config = {key: value for key, value in general.items() if not is_registration_only(key, value)}
+    settings = {
+        "protocol": own.protocol,
+        "max_inbound_connections": own.max_inbound_connections,
+        "local_connect_timeout_ms": own.local_connect_timeout_ms,
+        "local_request_timeout_ms": own.local_request_timeout_ms,
+        "max_request_headers_kb": own.max_request_headers_kb,
+        "balance_inbound_connections": own.balance_inbound_connections,
+    }
+    config |= {key: value for key, value in settings.items() if value}
     if service.is_protocol_implied and not proxy.local_service_ports:  # a port's name precedes an implied protocol
         config["protocol"] = service.protocol.value
     return config | {key: value for key, value in proxy.config.items() if value or key not in config}
-
-
-def _exposed(given: LenientTable) -> Expose:
-    paths = (
-        ExposedPath(one.text("Path"), one.count("ListenerPort"), one.count("LocalPathPort"), one.text("Protocol"))
-        for one in given.tables("Paths")
-    )
-    return Expose(checks=given.flag("Checks"), paths=tuple(paths))
 
 
 def _mode(given: str) -> ProxyMode:

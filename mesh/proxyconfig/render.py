@@ -20,8 +20,8 @@ from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_ports
 from mesh.proxyconfig.outbound import outbound_listeners
 from mesh.proxyconfig.remote_trust import remote_bundles
 from mesh.proxyconfig.virtual import VirtualListeners
-from mesh.traffic.fields import lenient_body
-from mesh.traffic.mesh_tls import mesh_tls
+from mesh.traffic.entries.defaults import MeshEntry
+from mesh.traffic.mesh_tls import mesh_tls_of
 
 
 class Rendered(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ def without_listeners(facts: SidecarFacts, former: SidecarConfig | None, warning
     proxy, trust_domain = facts.service.proxy, facts.roots.trust_domain
     assert proxy is not None, "only proxies are rendered"
     logs, logged_sides = sidecar_access_log(facts, former, warnings)
-    tls = mesh_tls(lenient_body(facts.config.entries.get(MESH_ENTRY)))
+    tls = mesh_tls_of(MeshEntry.of(facts.config.entries.get(MESH_ENTRY)))
     warnings += (f"the mesh config entry is not applied as written: {one}" for one in tls.errors)
     return SidecarConfig(
         proxy_id=facts.service.service_id,

@@ -4,7 +4,7 @@ Callers choose a chain by SNI. A service has one for all its instances, one for 
 its `Destination`. Each presents the service's certificate and enforces the rules that its sidecar would.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from dataclasses import replace as with_fields
 from itertools import pairwise
@@ -43,10 +43,11 @@ from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name, instance_server_name, service_server_name
 from mesh.resources.names import labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
-from mesh.traffic.fields import LenientTable, lenient_body
+from mesh.traffic.entries.gateways import LinkedService, TerminatingEntry
+from mesh.traffic.fields import LenientTable
 from mesh.traffic.gateways import external_services
 from mesh.traffic.policy import LoadBalancing, PoolPolicy
-from mesh.traffic.resolver import load_balancing
+from mesh.traffic.resolver import load_balancing_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import Subset
 from mesh.traffic.tcp_route import TcpRule
@@ -76,26 +77,25 @@ def has_wildcard(gateway: str, config: EffectiveConfig) -> bool:
 def links_of(gateway: str, config: EffectiveConfig, catalog: Iterable[ServiceSummary]) -> list[Link]:
     """Return the services of a gateway: those that its entry names, then those that its wildcard stands for."""
     entry = config.entries.get((TERMINATING_KIND, fold(gateway)))
-    named = {} if entry is None else dict(linked_services(entry))
+    named = {fold(one.name): one for one in TerminatingEntry.of(entry).services if one.name}
     wildcard = named.pop(WILDCARD, None)
-    links = [_link(str(given["Name"]), given) for given in named.values()]
+    links = [_link(given.name, given) for given in named.values()]
     if wildcard is not None:
         others = external_services(catalog, config.entries.values())
         links += (_link(name, wildcard) for name in others if fold(name) not in named)
     return links
 
 
-def _link(service: str, values: Mapping[str, object]) -> Link:
-    given = LenientTable(values)
-    ca, certificate, key = map(given.text, ("CAFile", "CertFile", "KeyFile"))
-    allowed = filter(None, map(allowed_address, given.texts("AllowedAddresses")))
+def _link(service: str, given: LinkedService) -> Link:
+    ca, certificate, key = given.ca_file, given.cert_file, given.key_file
+    allowed = filter(None, map(allowed_address, given.allowed_addresses))
     return Link(
         service,
         CredentialRef("files", ca_file=ca) if ca or certificate or key else None,
         CredentialRef("files", certificate_file=certificate, key_file=key) if certificate or key else None,
-        given.text("SNI"),
-        not given.flag("DisableAutoHostRewrite"),
-        tuple(allowed) if values.get("AllowedAddresses") else None,
+        given.sni,
+        not given.disable_auto_host_rewrite,
+        () if given.problem else tuple(allowed) if given.allowed_addresses else None,  # an invalid link calls nothing
     )
 
 
@@ -170,7 +170,6 @@ class _Chains:
         self._warnings = warnings
         self._zone = own.host.datacenter, own.roots.trust_domain
         self._config = own.config.service(link.service)
-        self._resolver = self._config.body("service-resolver")
         spiffe_id = str(service_spiffe_id(own.roots.trust_domain, own.host.datacenter, link.service))
         self._identity = ChainIdentity(
             link.service, spiffe_id, Credential(own.certificate_chain_pem, own.private_key_pem)
@@ -191,7 +190,7 @@ class _Chains:
                 yield self._chain(service, service_server_name(service, *self._zone), rows, endpoints)
                 return
         subsets = {name: one.value for name, one in self._config.subsets.items()}
-        default = subsets.get(self._resolver.text("DefaultSubset"), Subset())
+        default = subsets.get(self._config.resolver.default_subset, Subset())
         for name, subset in {service: default, **{f"{key}.{service}": one for key, one in subsets.items()}}.items():
             chosen = matching_instances(rows, subset.filter, self._zone[0])
             yield self._chain(name, service_server_name(name, *self._zone), chosen, self._endpoints(chosen, subset))
@@ -251,7 +250,6 @@ class _Chains:
             for host, group in by_host.items()
         )
         rules = [rule for host in inbound.routes.hosts for rule in host.rules] or [Rule(Forward(()))]
-        defaults = lenient_body(self._config.entry("service-defaults"))
         host = VirtualHost(tuple(replace(rule, action=Forward(weighted)) for rule in rules), name)
         return FilterChain(
             name,
@@ -269,7 +267,7 @@ class _Chains:
             default_allow=inbound.default_allow,
             audit=inbound.audit,
             tokens=inbound.tokens,
-            head_bytes_max=min(defaults.count("MaxRequestHeadersKB"), HEAD_KIB_MAX) * 1024,
+            head_bytes_max=min(self._config.defaults.max_request_headers_kb, HEAD_KIB_MAX) * 1024,
         )
 
     def _instance_names(self, chain: str) -> tuple[str, ...]:
@@ -290,10 +288,10 @@ class _Chains:
             name,
             (),
             tuple(endpoints),
-            connect_timeout_s=self._resolver.duration_s("ConnectTimeout") or timeout_s or CONNECT_TIMEOUT_S,
+            connect_timeout_s=self._config.resolver.connect_timeout_s or timeout_s or CONNECT_TIMEOUT_S,
             request_timeout_s=inbound.request_timeout_s,
             limits=_LIMITS,
-            load_balancing=replace(load_balancing(self._resolver) or _ROUND_ROBIN, panic_threshold=0.0),
+            load_balancing=replace(load_balancing_of(self._config.resolver) or _ROUND_ROBIN, panic_threshold=0.0),
             pool=_POOL,
             plain=True,
             tls=tls,

@@ -29,6 +29,7 @@ from mesh.resources.istio.target_refs import target_services
 from mesh.resources.names import ROOT_NAMESPACE, is_among, selects
 from mesh.resources.schema import Fields, Many
 from mesh.traffic.effective import Entries
+from mesh.traffic.entries.security import JwtLocation, JwtProvider, RemoteKeys
 from mesh.traffic.fields import Table
 from mesh.traffic.sources import Source
 
@@ -42,71 +43,67 @@ _USUAL = KeySource()
 
 def jwt_provider(entry: ConfigEntry) -> Provider:
     """Parse a `jwt-provider` entry. Raise ConfigError, naming the field, for an invalid or unsupported setting."""
-    body = Table(entry.body, f"{JWT_PROVIDER} {entry.name}")
-    keys = body.table("JSONWebKeySet")
-    local, remote = keys.table("Local"), keys.table("Remote")
+    body = JwtProvider.of(entry).checked()
+    keys = body.json_web_key_set
+    local, remote = keys.local, keys.remote
     text, source = "", None
-    if local.text("JWKS"):
-        text = _from_base64(local, "JWKS")
-    elif local.text("Filename"):
-        source = KeySource(path=local.text("Filename"))
+    if local.jwks:
+        text = _from_base64(local.jwks, f"{local.where}.JWKS")
+    elif local.filename:
+        source = KeySource(path=local.filename)
     else:
-        source = _remote(remote)
-    forwarding = body.table("Forwarding")
-    told = forwarding.text("HeaderName")
+        source = _remote(remote, f"{body.where}.JSONWebKeySet.Remote.URI")
+    forwarding = body.forwarding
+    told = forwarding.header_name
     if told:
         check_header_name(told, f"{forwarding.where}.HeaderName")
     rule = TokenRule(
         provider=entry.name,
-        issuer=body.text("Issuer"),
-        audiences=body.texts("Audiences"),
+        issuer=body.issuer,
+        audiences=body.audiences,
         keys=text,
-        places=tuple(map(_location, body.tables("Locations"))) or USUAL_PLACES,
-        skew_s=float(body.integer("ClockSkewSeconds")),
+        places=tuple(map(_location, body.locations)) or USUAL_PLACES,
+        skew_s=float(body.clock_skew_seconds),
         refuses=False,  # the intention decides
-        keeps=any(one.table("Header").flag("Forward") for one in body.tables("Locations")),
+        keeps=any(one.header.forward for one in body.locations),
         payload_header=told.lower(),
-        payload_padded=forwarding.flag("PadForwardPayloadHeader"),
+        payload_padded=forwarding.pad_forward_payload_header,
     )
     return Provider(rule, source)
 
 
-def _remote(remote: Table) -> KeySource:
-    cluster, retry = remote.table("JWKSCluster"), remote.table("RetryPolicy").table("RetryPolicyBackOff")
-    kind, certificates = cluster.text("DiscoveryType"), cluster.table("TLSCertificates")
+def _remote(remote: RemoteKeys, where: str) -> KeySource:
+    cluster, retry = remote.jwks_cluster, remote.retry_policy.retry_policy_back_off
+    kind, certificates = cluster.discovery_type, cluster.tls_certificates
     if kind not in ("", "STRICT_DNS", "LOGICAL_DNS"):
         raise InvalidField(f"{cluster.where}.DiscoveryType", "only STRICT_DNS and LOGICAL_DNS are supported")
-    if "CaCertificateProviderInstance" in certificates:
+    if certificates.provider:
         raise InvalidField(
             f"{certificates.where}.CaCertificateProviderInstance", "is not supported; use TrustedCA", " "
         )
-    trusted = certificates.table("TrustedCA")
-    if trusted.text("EnvironmentVariable"):
+    trusted = certificates.trusted_ca
+    if trusted.environment_variable:
         raise InvalidField(
             f"{trusted.where}.EnvironmentVariable", "is not supported; use Filename or InlineString", " "
         )
-    retry_s = retry.duration_s("BaseInterval") or _USUAL.retry_s
+    retry_s = retry.base_interval_s or _USUAL.retry_s
     return KeySource(
-        url=_address(remote.text("URI"), f"{remote.where}.URI"),
-        timeout_s=remote.integer("RequestTimeoutMs") / 1000.0 or _USUAL.timeout_s,
-        refresh_s=max(remote.duration_s("CacheDuration") or _USUAL.refresh_s, _REFRESH_MIN_S),
+        url=_address(remote.uri, where),
+        timeout_s=remote.request_timeout_ms / 1000.0 or _USUAL.timeout_s,
+        refresh_s=max(remote.cache_duration_s or _USUAL.refresh_s, _REFRESH_MIN_S),
         retry_s=retry_s,
-        retry_max_s=max(retry.duration_s("MaxInterval") or _USUAL.retry_max_s, retry_s),
-        trusted=trusted.text("InlineString") or _from_base64(trusted, "InlineBytes"),
-        trusted_path=trusted.text("Filename"),
+        retry_max_s=max(retry.max_interval_s or _USUAL.retry_max_s, retry_s),
+        trusted=trusted.inline_string or _from_base64(trusted.inline_bytes, f"{trusted.where}.InlineBytes"),
+        trusted_path=trusted.filename,
     )
 
 
-def _location(location: Table) -> TokenPlace:
-    for field, kind in _KINDS.items():
-        if field in location:
-            place = location.table(field)
-            return _place(kind, place.text("Name"), place.text("ValuePrefix"), f"{place.where}.Name")
+def _location(location: JwtLocation) -> TokenPlace:
+    if header := location.header:
+        return _place("header", header.name, header.value_prefix, f"{header.where}.Name")
+    if named := location.query_param or location.cookie:
+        return _place("query" if location.query_param else "cookie", named.name, "", f"{named.where}.Name")
     raise InvalidField(location.where, "needs one of Header, QueryParam or Cookie", " ")
-
-
-_Kind = Literal["header", "query", "cookie"]
-_KINDS: Mapping[str, _Kind] = {"Header": "header", "QueryParam": "query", "Cookie": "cookie"}
 
 
 def providers_in(rules: Iterable[SourceRule]) -> tuple[str, ...]:
@@ -248,7 +245,7 @@ def _jwt_rule(rule: Table) -> Provider:
 # -- helpers for both kinds
 
 
-def _place(kind: _Kind, name: str, prefix: str, where: str) -> TokenPlace:
+def _place(kind: Literal["header", "query", "cookie"], name: str, prefix: str, where: str) -> TokenPlace:
     if kind == "header":
         check_header_name(name, where)
         return TokenPlace(kind, name.lower(), prefix)
@@ -282,11 +279,11 @@ def _checked_keys(text: str, where: str) -> str:
     return text
 
 
-def _from_base64(table: Table, name: str) -> str:
+def _from_base64(text: str, where: str) -> str:
     try:
-        return base64.b64decode(table.text(name), validate=True).decode()
+        return base64.b64decode(text, validate=True).decode()
     except (binascii.Error, UnicodeDecodeError, ValueError):
-        raise InvalidField(f"{table.where}.{name}", "is not base64-encoded UTF-8 text", " ") from None
+        raise InvalidField(where, "is not base64-encoded UTF-8 text", " ") from None
 
 
 def with_keys(providers: Iterable[Provider], keys: Callable[[KeySource], str]) -> tuple[TokenRule, ...]:

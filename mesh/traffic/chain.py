@@ -13,14 +13,15 @@ from mesh.model.prepared_query import ServiceQuery
 from mesh.model.remotes import Origin
 from mesh.names import fold
 from mesh.traffic.client_tls import BackendTls
-from mesh.traffic.consul import header_edits, retry_policy, route_match, timeouts
+from mesh.traffic.consul import header_edits_of, retry_policy_of, route_match_of, timeouts_of
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, forward_all, prepend_rules, traffic_config
+from mesh.traffic.entries.defaults import ProxyDefaults
+from mesh.traffic.entries.routing import Route, Split
 from mesh.traffic.external_hosts import is_external
-from mesh.traffic.fields import Table, lenient_body
 from mesh.traffic.graph import Branch, Graph, Node, Resolver, Target, compile_graph, resolve_targets
 from mesh.traffic.neutral import SERVICE_TRAFFIC, TargetPolicy, target_names
 from mesh.traffic.policy import LoadBalancing
-from mesh.traffic.resolver import load_balancing
+from mesh.traffic.resolver import load_balancing_of
 from mesh.traffic.route import Forward, HeaderEdits, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import SelectedPolicy, Subset, parse_service
 from mesh.traffic.shift import shifted
@@ -144,11 +145,8 @@ def gateway_mode(config: TrafficConfig, service: str) -> str:
 
     Consul merges the proxy-defaults into each upstream of a caller, which overrides the mode of the chain's targets.
     """
-    entries = (
-        config.entries.get(PROXY_DEFAULTS),
-        config.service(service).entry("service-defaults") if service else None,
-    )
-    return next(filter(None, (lenient_body(one).table("MeshGateway").text("Mode") for one in entries)), "")
+    general = ProxyDefaults.of(config.entries.get(PROXY_DEFAULTS)).mesh_gateway.mode
+    return general or (config.service(service).defaults.mesh_gateway.mode if service else "")
 
 
 def instances_in(origin: Origin, service: str, config: TrafficConfig) -> Instances:
@@ -306,17 +304,17 @@ class _Compiler:
         return tuple(target for name, target in sorted(self._targets.items()) if name != first.name)
 
     def _rule(self, graph: Graph, branch: Branch, number: int) -> Rule:
-        route = Table(branch.definition, f"service-router {self._service}.Routes[{number}]")
-        match = route_match(route.table("Match").table("HTTP"))
-        destination = route.table("Destination")
+        route = branch.settings
+        assert isinstance(route, Route)
+        match, destination = route_match_of(route.checked().match.http), route.destination
         return Rule(
-            _forward(self._splits(graph, branch.next_node), prefix_rewrite=destination.text("PrefixRewrite") or None),
+            _forward(self._splits(graph, branch.next_node), prefix_rewrite=destination.prefix_rewrite or None),
             name=f"{self._service}-{number}",
             matches=(match,) if match is not None else (),
-            timeouts=timeouts(destination),
-            retry=retry_policy(destination),
-            request_headers=header_edits(destination.table("RequestHeaders")),
-            response_headers=header_edits(destination.table("ResponseHeaders")),
+            timeouts=timeouts_of(destination),
+            retry=retry_policy_of(destination),
+            request_headers=header_edits_of(destination.request_headers),
+            response_headers=header_edits_of(destination.response_headers),
         )
 
     def _splits(self, graph: Graph, key: str) -> list[_Split]:
@@ -327,8 +325,8 @@ class _Compiler:
         result: list[_Split] = []
         for branch in node.branches:
             if branch.weight > 0.0:
-                split = Table(branch.definition, f"{key}.Splits")
-                edits = (header_edits(split.table(name)) for name in ("RequestHeaders", "ResponseHeaders"))
+                assert isinstance(branch.settings, Split)
+                edits = map(header_edits_of, (branch.settings.request_headers, branch.settings.response_headers))
                 result.append(_Split(branch.weight / 100.0, self._end(graph, branch.next_node), *edits))
         return result
 
@@ -339,15 +337,15 @@ class _Compiler:
         own = graph.targets[node.target]
         name = remote_label(f"{own.subset}.{own.service}" if own.subset else own.service, self._origin(own))
         if name not in self._targets:
-            body = self._config.service(own.service).body("service-resolver")
+            body = self._config.service(own.service).resolver
             others = (graph.targets[target] for target in node.failover)
             instances = map(self._instances, (own, *others))
             self._targets[name] = ChainTarget(
                 name,
                 tuple(dict.fromkeys(instances)),
-                connect_timeout_s=body.duration_s("ConnectTimeout"),
+                connect_timeout_s=body.connect_timeout_s,
                 request_timeout_s=node.request_timeout_s,
-                load_balancing=load_balancing(body),
+                load_balancing=load_balancing_of(body),
             )
             self._resolved[name] = own
         return name

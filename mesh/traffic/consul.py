@@ -1,8 +1,16 @@
 """Conversion of the fields of Consul's service-router and service-splitter entries to the route model."""
 
 from mesh.errors import ConfigError
-from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringKind, StringMatch
-from mesh.traffic.fields import Table
+from mesh.model.match import NamedMatch, PathKind, PathMatch, RouteMatch, StringKind, StringMatch
+from mesh.traffic.entries.gateways import HeaderFilter, RetryFilter, TimeoutFilter
+from mesh.traffic.entries.routing import (
+    HeaderChanges,
+    HeaderCondition,
+    HttpCondition,
+    PathCondition,
+    QueryCondition,
+    RouteDestination,
+)
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.policy import RetryCondition, RetryPolicy, Timeouts
 from mesh.traffic.route import HeaderEdits
@@ -11,61 +19,44 @@ CHAIN_KINDS = (
     "proxy-defaults", "service-defaults", "service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC,
 )  # fmt: skip
 
-_PATH_KINDS: tuple[tuple[str, str], ...] = (("PathExact", "exact"), ("PathPrefix", "prefix"), ("PathRegex", "regex"))
-_TEXT_KINDS: tuple[tuple[str, StringKind], ...] = (
-    ("Exact", "exact"),
-    ("Prefix", "prefix"),
-    ("Suffix", "suffix"),
-    ("Contains", "contains"),
-    ("Regex", "regex"),
-)
 RETRY_CONDITIONS: tuple[RetryCondition, ...] = (
     "5xx", "gateway-error", "reset", "connect-failure", "envoy-ratelimited", "retriable-4xx", "refused-stream",
     "cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable",
 )  # fmt: skip
 
 
-def timeouts(destination: Table) -> Timeouts:
-    """Return the timeouts of a service-router destination."""
-    return Timeouts(_timeout_s(destination, "RequestTimeout"), _timeout_s(destination, "IdleTimeout"))
+def timeouts_of(given: RouteDestination | TimeoutFilter) -> Timeouts:
+    """Return the timeouts of a route. As in Consul, zero is not set, and a negative value disables the timeout."""
+    return Timeouts(*(max(0.0, one) if one else None for one in (given.request_timeout_s, given.idle_timeout_s)))
 
 
-def _timeout_s(table: Table, field: str) -> float | None:
-    """Return the timeout in a config entry field in seconds, or None if the field is missing or zero.
-
-    As in Consul, a negative value disables the timeout. In that case, return 0.
-    """
-    seconds = table.duration_s(field)
-    return max(0.0, seconds) if seconds else None
-
-
-def header_edits(table: Table) -> HeaderEdits:
+def header_edits_of(given: HeaderChanges | HeaderFilter) -> HeaderEdits:
     """Convert a `RequestHeaders` or `ResponseHeaders` field."""
     return HeaderEdits(
-        set=tuple((name.lower(), value) for name, value in table.text_map("Set")),
-        add=tuple((name.lower(), value) for name, value in table.text_map("Add")),
-        remove=tuple(name.lower() for name in table.texts("Remove")),
+        set=tuple((name.lower(), value) for name, value in given.set),
+        add=tuple((name.lower(), value) for name, value in given.add),
+        remove=tuple(name.lower() for name in given.remove),
     )
 
 
-def retry_policy(destination: Table) -> RetryPolicy | None:
+def retry_policy_of(destination: RouteDestination | RetryFilter) -> RetryPolicy | None:
     """Return the retry policy of a service-router destination, or None if it sets no retry field.
 
     As in Consul, any retry field enables retries, and the number of retries defaults to 1. The configured retry
     conditions are added to Mesh's default conditions and do not replace them.
     """
     conditions: list[RetryCondition] = []
-    for text in destination.texts("RetryOn"):
+    for text in destination.retry_on:
         known = next((condition for condition in RETRY_CONDITIONS if condition == text), None)
         if known is None:
             raise ConfigError(f"{destination.where}.RetryOn: {text!r} is not a retry condition")
         conditions.append(known)
-    if destination.flag("RetryOnConnectFailure"):
+    if destination.retry_on_connect_failure:
         conditions.append("connect-failure")
-    statuses = destination.integers("RetryOnStatusCodes")
+    statuses = destination.retry_on_status_codes
     if statuses:
         conditions.append("retriable-status-codes")
-    retries = destination.integer("NumRetries")
+    retries = destination.num_retries
     if not conditions and not retries:
         return None
     conditions += RetryPolicy().conditions
@@ -75,63 +66,42 @@ def retry_policy(destination: Table) -> RetryPolicy | None:
 # -- matches
 
 
-def path_match(table: Table) -> PathMatch | None:
-    """Return the path condition of a route's HTTP match, or None if it has none.
-
-    Raise ConfigError if more than one of PathExact, PathPrefix and PathRegex is set.
-    """
-    given = [(kind, table.text(field)) for field, kind in _PATH_KINDS if table.text(field)]
-    if len(given) > 1:
-        raise ConfigError(f"{table.where} has more than one of PathExact, PathPrefix and PathRegex")
-    ignore_case = table.flag("CaseInsensitive")
-    for kind, value in given:
-        match kind:
-            case "exact":
-                return PathMatch("exact", value, ignore_case)
-            case "prefix":
-                return PathMatch("prefix", value, ignore_case)
-            case _:
-                return PathMatch("regex", value, ignore_case)
-    return None
+def path_match_of(given: PathCondition, *, ignore_case: bool = False) -> PathMatch | None:
+    """Return the condition on a path, or None if there is none. Raise ConfigError if there are several."""
+    paths: dict[PathKind, str] = {"exact": given.path_exact, "prefix": given.path_prefix, "regex": given.path_regex}
+    found = [PathMatch(kind, value, ignore_case) for kind, value in paths.items() if value]
+    if len(found) > 1:
+        raise ConfigError(f"{given.where} has more than one of PathExact, PathPrefix and PathRegex")
+    return found[0] if found else None
 
 
-def text_match(table: Table) -> StringMatch:
-    """Return the string condition of a route's header match or query parameter match.
-
-    Raise ConfigError unless exactly one of Exact, Prefix, Suffix, Contains, Regex and Present is set.
-    """
-    given: list[StringMatch] = []
-    invert, ignore_case = table.flag("Invert"), table.flag("IgnoreCase")
-    for field, kind in _TEXT_KINDS:
-        if table.text(field):
-            given.append(StringMatch(kind, table.text(field), ignore_case=ignore_case, invert=invert))
-    if table.flag("Present"):
-        given.append(StringMatch("present", invert=invert))
-    if len(given) != 1:
-        raise ConfigError(f"{table.where} needs exactly one of Exact, Prefix, Suffix, Contains, Regex and Present")
-    return given[0]
+def string_matches(given: HeaderCondition | QueryCondition) -> list[StringMatch]:
+    """Return the conditions that are set on a header or query parameter. A valid one has exactly one."""
+    values: dict[StringKind, str] = {"exact": given.exact, "regex": given.regex}
+    invert = ignore_case = False
+    if isinstance(given, HeaderCondition):
+        values |= {"prefix": given.prefix, "suffix": given.suffix, "contains": given.contains}
+        invert, ignore_case = given.invert, given.ignore_case
+    found = [StringMatch(kind, text, ignore_case=ignore_case, invert=invert) for kind, text in values.items() if text]
+    return [*found, StringMatch("present", invert=invert)] if given.present else found
 
 
-def header_matches(table: Table) -> tuple[NamedMatch, ...]:
-    """Return the conditions of a `Header` list.
-
-    As in Consul, an inverted value match requires the header to be present.
-    """
-    found: list[NamedMatch] = []
-    for header in table.tables("Header"):
-        name, match = header.text("Name").lower(), text_match(header)
-        found.append(NamedMatch(name, match))
-        if match.invert and match.kind != "present":
-            found.append(NamedMatch(name, StringMatch("present")))
-    return tuple(found)
+def string_match_of(given: HeaderCondition | QueryCondition) -> StringMatch:
+    """Return the condition on a header or query parameter. Raise ConfigError unless there is exactly one."""
+    found = string_matches(given)
+    if len(found) != 1:
+        raise ConfigError(f"{given.where} needs exactly one of Exact, Prefix, Suffix, Contains, Regex and Present")
+    return found[0]
 
 
-def route_match(http: Table) -> RouteMatch | None:
+def route_match_of(http: HttpCondition) -> RouteMatch | None:
     """Convert a route's HTTP match. Return None if it has no conditions."""
-    match = RouteMatch(
-        path=path_match(http),
-        headers=header_matches(http),
-        query=tuple(NamedMatch(query.text("Name"), text_match(query)) for query in http.tables("QueryParam")),
-        methods=tuple(method.upper() for method in http.texts("Methods")),
-    )
+    path, headers = path_match_of(http, ignore_case=http.case_insensitive), list[NamedMatch]()
+    for header in http.header:
+        name, value = header.name.lower(), string_match_of(header)
+        headers.append(NamedMatch(name, value))
+        if value.invert and value.kind != "present":  # as in Consul, the header must still be there
+            headers.append(NamedMatch(name, StringMatch("present")))
+    query = tuple(NamedMatch(one.name, string_match_of(one)) for one in http.query_param)
+    match = RouteMatch(path, tuple(headers), query, tuple(method.upper() for method in http.methods))
     return None if match == RouteMatch() else match

@@ -24,8 +24,10 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.names import ServiceRef, fold
 from mesh.traffic.client_tls import BackendTls
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
+from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.external_hosts import shown
-from mesh.traffic.fields import Table, lenient_body
+from mesh.traffic.fields import LenientTable, Table
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTraffic, TargetPolicy, service_traffic
 from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import (
@@ -161,14 +163,24 @@ class ServiceConfig:
         entry = self.entry(kind)
         return Table(entry.body if entry else None, f"{kind} {entry.name if entry else self.service.name}")
 
+    @property
+    def defaults(self) -> ServiceDefaults:
+        """The service's service-defaults."""
+        return ServiceDefaults.of(self.entry("service-defaults"))
+
+    @property
+    def resolver(self) -> ServiceResolver:
+        """The service's service-resolver."""
+        return ServiceResolver.of(self.entry("service-resolver")).checked(deep=False)
+
     @cached_property
     def protocol(self) -> Sourced[str]:
         """The protocol of calls to the service."""
         if entry := self.entry("service-defaults"):
-            declared = lenient_body(entry).text("Protocol")
+            declared = ServiceDefaults.of(entry).protocol
         else:
             entry = self._config.entries.get(PROXY_DEFAULTS)
-            declared = lenient_body(entry).table("Config").text("protocol")
+            declared = LenientTable(ProxyDefaults.of(entry).config).text("protocol")
         if entry and declared:
             return Sourced(declared.lower(), entry_source(entry))
         return Sourced("http", self.resources.needs_http) if self.resources.needs_http else Sourced("tcp")
@@ -225,8 +237,8 @@ class ServiceConfig:
         """The subsets by name."""
         found = dict(self.resources.version_subsets)
         if resolver := self.entry("service-resolver"):
-            for name, one in self.body("service-resolver").named_tables("Subsets").items():
-                found[name] = Sourced(Subset(one.text("Filter"), one.flag("OnlyPassing")), entry_source(resolver))
+            for name, one in self.resolver.subsets.items():
+                found[name] = Sourced(Subset(one.checked().filter, one.only_passing), entry_source(resolver))
         for rule in reversed(self._destinations):
             found.update((name, Sourced(subset, rule.source)) for name, subset in rule.subsets.items())
         return found

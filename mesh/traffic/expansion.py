@@ -12,7 +12,8 @@ from mesh.errors import ConfigError
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.defaults import ServiceDefaults
+from mesh.traffic.entries.routing import Route, ServiceResolver, ServiceRouter, ServiceSplitter, Split
 from mesh.traffic.graph import NESTED_MAX, related_services
 
 DESTINATIONS_MAX: Final = 5000  # per service: every route, split and failover target that a request could take
@@ -25,10 +26,9 @@ _ROUTER, _SPLITTER, _RESOLVER = _KINDS = ("service-router", "service-splitter", 
 
 def long_lists(entry: ConfigEntry) -> Iterator[str]:
     """Yield an error message for each list in the entry that exceeds its limit."""
-    body = Table(entry.body, f"{entry.kind} {entry.name}")
-    if entry.kind == _RESOLVER and (count := _failover_targets(body)) > FAILOVER_TARGETS_MAX:
+    if entry.kind == _RESOLVER and (count := _failover_targets(ServiceResolver.of(entry))) > FAILOVER_TARGETS_MAX:
         yield f"Failover has {count} targets, more than the limit of {FAILOVER_TARGETS_MAX}"
-    overrides = body.table("UpstreamConfig").tables("Overrides") if entry.kind == "service-defaults" else ()
+    overrides = ServiceDefaults.of(entry).upstream_config.overrides if entry.kind == "service-defaults" else ()
     if len(overrides) > OVERRIDES_MAX:
         yield f"UpstreamConfig.Overrides has {len(overrides)} items, more than the limit of {OVERRIDES_MAX}"
 
@@ -78,9 +78,9 @@ def _with_callers(services: set[str], entries: Entries) -> list[str]:
     return found
 
 
-def _failover_targets(resolver: Table) -> int:
-    policies = resolver.named_tables("Failover").values()
-    return max((len(one.texts("Datacenters")) or len(one.tables("Targets")) or 1 for one in policies), default=0)
+def _failover_targets(resolver: ServiceResolver) -> int:
+    policies = resolver.failover.values()
+    return max((len(one.datacenters) or len(one.targets) or 1 for one in policies), default=0)
 
 
 class _Sizes:
@@ -93,14 +93,14 @@ class _Sizes:
 
     def listed(self, service: str) -> int:
         """Return the number of routes in the service's own router plus the number of splits in its own splitter."""
-        return len(self._body(_ROUTER, service).tables("Routes")) + len(self._body(_SPLITTER, service).tables("Splits"))
+        return len(self._routes(service)) + len(self._splits(service))
 
     def of_chain(self, service: str) -> int:
         size = self._of_splitter(service, 0)
-        for route in self._body(_ROUTER, service).tables("Routes"):
-            destination = route.table("Destination")
-            to = fold(destination.text("Service")) or service
-            size += self._of_resolver(to, 0) if destination.text("ServiceSubset") else self._of_splitter(to, 0)
+        for route in self._routes(service):
+            destination = route.destination
+            to = fold(destination.service) or service
+            size += self._of_resolver(to, 0) if destination.service_subset else self._of_splitter(to, 0)
         return size
 
     def _of_splitter(self, service: str, depth: int) -> int:
@@ -109,22 +109,24 @@ class _Sizes:
         if service not in self._splitters:
             self._splitters[service] = 1
             size = 0
-            for split in self._body(_SPLITTER, service).tables("Splits"):
-                to = fold(split.text("Service")) or service
-                ends = to == service or split.text("ServiceSubset")
+            for split in self._splits(service):
+                to = fold(split.service) or service
+                ends = to == service or split.service_subset
                 size += self._of_resolver(to, 0) if ends else self._of_splitter(to, depth + 1)
             self._splitters[service] = size or self._of_resolver(service, 0)
         return self._splitters[service]
 
     def _of_resolver(self, service: str, depth: int) -> int:
         if service not in self._resolvers:
-            body = self._body(_RESOLVER, service)
+            body = ServiceResolver.of(self._entries.get((_RESOLVER, service)))
             self._resolvers[service] = 1 + _failover_targets(body)
-            to = fold(body.table("Redirect").text("Service"))
+            to = fold(body.redirect.service)
             if to and depth < NESTED_MAX:
                 self._resolvers[service] = self._of_resolver(to, depth + 1)
         return self._resolvers[service]
 
-    def _body(self, kind: str, service: str) -> Table:
-        entry = self._entries.get((kind, service))
-        return Table(None if entry is None else entry.body, f"{kind} {service}")
+    def _routes(self, service: str) -> tuple[Route, ...]:
+        return ServiceRouter.of(self._entries.get((_ROUTER, service))).routes
+
+    def _splits(self, service: str) -> tuple[Split, ...]:
+        return ServiceSplitter.of(self._entries.get((_SPLITTER, service))).splits

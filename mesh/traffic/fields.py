@@ -1,4 +1,4 @@
-"""Typed access to JSON: the body of a config entry or resource, and a proxy's opaque configuration.
+"""Typed access to JSON: a resource, a proxy's opaque configuration, and the input of `mesh.traffic.entries`.
 
 `Table` rejects a field of the wrong type. `LenientTable` ignores it, for stored data that must not stop a sidecar.
 """
@@ -7,11 +7,26 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from mesh.errors import InvalidField
-from mesh.model.config_entry import ConfigEntry
 from mesh.model.duration import parse_duration_ns
 
 ValueT = TypeVar("ValueT")
 INTEGER_MAX = 2**31 - 1
+
+
+def whole(value: float, where: str, *, least: int = 0, most: int = 0) -> int:
+    """Return the value at the path `where`. Raise ConfigError unless it is a whole number from `least` to `most`.
+
+    If `most` is not given, there is no upper limit, but a value above 2**31 - 1 is reduced to that number.
+    """
+    value, most = (value, most) if most else (min(value, INTEGER_MAX), INTEGER_MAX)
+    if value != int(value) or not least <= value <= most:
+        raise InvalidField(where, f"is {value:g}, which is not a whole number from {least} to {most}", " ")
+    return int(value)
+
+
+def positive(value: float | None) -> int:
+    """Return a number of at least 1 as an integer, capped at 2**31 - 1. Return 0 for any other value."""
+    return int(min(value, INTEGER_MAX)) if value is not None and value >= 1 else 0
 
 
 class Table:
@@ -70,20 +85,8 @@ class Table:
         return value is True
 
     def integer(self, name: str, *, least: int = 0, most: int = 0) -> int:
-        """Return the integer in the field `name`, or 0 if the field is missing.
-
-        Raise ConfigError unless the value is a whole number from `least` to `most`. If `most` is not given, there is no
-        upper limit, but a value above 2**31 - 1 is reduced to that number.
-        """
-        value = self.number(name) if most else min(self.number(name), INTEGER_MAX)
-        most = most or INTEGER_MAX
-        if name not in self:
-            return 0
-        if value != int(value) or not least <= value <= most:
-            raise InvalidField(
-                f"{self.where}.{name}", f"is {value:g}, which is not a whole number from {least} to {most}", " "
-            )
-        return int(value)
+        """Return the integer in the field `name`, or 0 if the field is missing. See `whole` for the range."""
+        return whole(self.number(name), f"{self.where}.{name}", least=least, most=most) if name in self else 0
 
     def number(self, name: str) -> float:
         """Return the number in the field `name` as a float, or 0.0 if the field is missing."""
@@ -151,17 +154,10 @@ class LenientTable(Table):
         return self._values.get(name) is True
 
     def count(self, name: str) -> int:
-        """Return a number of at least 1 as an integer, capped at 2**31 - 1. Return 0 for any other value."""
+        """Return the number in the field `name` if it is `positive`, or else 0."""
         value = self._values.get(name)
-        if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 1:
-            return 0
-        return int(min(value, INTEGER_MAX))
+        return 0 if isinstance(value, bool) or not isinstance(value, int | float) else positive(value)
 
     def milliseconds(self, name: str) -> float:
         """Read a count of milliseconds and return it in seconds."""
         return self.count(name) / 1000.0
-
-
-def lenient_body(entry: ConfigEntry | None) -> LenientTable:
-    """Return the body of a stored config entry, which is empty if there is no entry."""
-    return LenientTable(None if entry is None else entry.body)

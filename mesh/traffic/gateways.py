@@ -10,7 +10,8 @@ from mesh.model.linked_services import destination_of
 from mesh.model.reserved import is_server_service
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold
-from mesh.traffic.fields import Table, lenient_body
+from mesh.traffic.entries.gateways import ApiGatewayEntry, HttpRouteEntry, IngressEntry, TcpRouteEntry, TerminatingEntry
+from mesh.traffic.fields import positive
 
 INGRESS, TERMINATING = "ingress-gateway", "terminating-gateway"
 API_GATEWAY, HTTP_ROUTE, TCP_ROUTE = "api-gateway", "http-route", "tcp-route"
@@ -39,8 +40,7 @@ def gateway_links(entries: Iterable[ConfigEntry], services: Mapping[str, Iterabl
     """
     found: dict[tuple[str, str, int], GatewayLink] = {}
     for entry in entries:
-        body = Table(entry.body, f"{entry.kind} {entry.name}")
-        links = _ingress(entry.name, body) if entry.kind == INGRESS else _terminating(entry.name, body)
+        links = _ingress(entry) if entry.kind == INGRESS else _terminating(entry)
         for link in sorted(links, key=lambda one: one.service == WILDCARD):
             names = services[link.kind] if link.service == WILDCARD else (link.service,)
             for name in names:
@@ -71,12 +71,10 @@ def route_links(gateways: Iterable[ConfigEntry], routes: Iterable[ConfigEntry]) 
     parents = {fold(entry.name): entry for entry in gateways}
     found: dict[tuple[str, str, int], GatewayLink] = {}
     for route in routes:
-        body = lenient_body(route)
-        rules = body.tables("Rules") if route.kind == HTTP_ROUTE else (body,)
-        services = dict.fromkeys(service.text("Name") for rule in rules for service in rule.tables("Services"))
-        for parent in body.tables("Parents"):
-            gateway = parents.get(fold(parent.text("Name")))
-            for link in () if gateway is None else _bound(route, parent.text("SectionName"), gateway):
+        services = dict.fromkeys(routed_services(route))
+        for parent in (HttpRouteEntry if route.kind == HTTP_ROUTE else TcpRouteEntry).of(route).parents:
+            gateway = parents.get(fold(parent.name))
+            for link in () if gateway is None else _bound(route, parent.section_name, gateway):
                 for service in services:
                     known = found.get((link.gateway, service, link.port), link)
                     hosts = tuple(dict.fromkeys((*known.hosts, *link.hosts)))
@@ -86,18 +84,27 @@ def route_links(gateways: Iterable[ConfigEntry], routes: Iterable[ConfigEntry]) 
     return tuple(found[key] for key in sorted(found))
 
 
+def routed_services(entry: ConfigEntry) -> list[str]:
+    """Return the names of the services in an ingress-gateway, http-route or tcp-route entry."""
+    if entry.kind == INGRESS:
+        return [one.name for listener in IngressEntry.of(entry).listeners for one in listener.services]
+    if entry.kind == HTTP_ROUTE:
+        return [one.name for rule in HttpRouteEntry.of(entry).rules for one in rule.services]
+    return [one.name for one in TcpRouteEntry.of(entry).services]
+
+
 def _bound(route: ConfigEntry, section: str, gateway: ConfigEntry) -> Iterator[GatewayLink]:
     """Yield a link without a service for each listener that the route binds to."""
-    named = Table(route.body, f"{route.kind} {route.name}").texts("Hostnames")
-    for listener in lenient_body(gateway).tables("Listeners"):
-        protocol, own = listener.text("Protocol"), listener.text("Hostname")
+    named = HttpRouteEntry.of(route).checked(deep=False).hostnames if route.kind == HTTP_ROUTE else ()
+    for listener in ApiGatewayEntry.of(gateway).listeners:
+        protocol, own = listener.protocol, listener.hostname
         hosts = route_hostnames(named, own)
-        if hosts and section in ("", listener.text("Name")) and (protocol == "tcp") == (route.kind == TCP_ROUTE):
+        if hosts and section in ("", listener.name) and (protocol == "tcp") == (route.kind == TCP_ROUTE):
             yield GatewayLink(
                 gateway.name,
                 API_GATEWAY,
                 "",
-                listener.count("Port"),
+                positive(listener.port),
                 protocol,
                 tuple(host for host in hosts if host != WILDCARD),
                 create_index=gateway.create_index,
@@ -113,28 +120,13 @@ def route_hostnames(named: Sequence[str], listener_hostname: str) -> tuple[str, 
     return tuple(dict.fromkeys(covered)) if names else (own,)
 
 
-def _ingress(name: str, body: Table) -> list[GatewayLink]:
-    return [
-        GatewayLink(
-            name,
-            INGRESS,
-            service.text("Name"),
-            listener.integer("Port"),
-            listener.text("Protocol") or "tcp",
-            service.texts("Hosts"),
-        )
-        for listener in body.tables("Listeners")
-        for service in listener.tables("Services")
-    ]
+def _ingress(entry: ConfigEntry) -> Iterator[GatewayLink]:
+    for listener in IngressEntry.of(entry).listeners:
+        port, protocol = positive(listener.port), listener.protocol or "tcp"
+        yield from (GatewayLink(entry.name, INGRESS, one.name, port, protocol, one.hosts) for one in listener.services)
 
 
-def _terminating(name: str, body: Table) -> list[GatewayLink]:
-    return [
-        GatewayLink(
-            name,
-            TERMINATING,
-            service.text("Name"),
-            files=tuple((field, service.text(field)) for field in ("CAFile", "CertFile", "KeyFile", "SNI")),
-        )
-        for service in body.tables("Services")
-    ]
+def _terminating(entry: ConfigEntry) -> Iterator[GatewayLink]:
+    for one in TerminatingEntry.of(entry).services:
+        files = ("CAFile", one.ca_file), ("CertFile", one.cert_file), ("KeyFile", one.key_file), ("SNI", one.sni)
+        yield GatewayLink(entry.name, TERMINATING, one.name, files=files)

@@ -19,7 +19,19 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label
 from mesh.names import fold
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, ServiceConfig, TrafficConfig, is_http_like, traffic_config
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
+from mesh.traffic.entries.routing import (
+    HeaderChanges,
+    NamedService,
+    Route,
+    ServiceResolver,
+    ServiceRouter,
+    ServiceSplitter,
+    Split,
+)
 from mesh.traffic.fields import Table
+from mesh.traffic.gateways import INGRESS, routed_services
+from mesh.traffic.neutral import SERVICE_TRAFFIC, stored_target_names
 
 Json = dict[str, object]
 
@@ -44,6 +56,7 @@ class Branch(msgspec.Struct):
     definition: Json
     next_node: str
     weight: float = 0.0
+    settings: Route | Split | None = None  # `definition` as it was decoded; None for the default route
 
 
 class Node(msgspec.Struct):
@@ -132,29 +145,20 @@ def related_services(entry: ConfigEntry) -> frozenset[str]:
 
 
 def _related_services(entry: ConfigEntry) -> frozenset[str]:
-    body = _body(entry)
-    tables: list[Table] = []
+    names: list[str] = []
     if entry.kind == "service-router":
-        tables = [route.table("Destination") for route in body.tables("Routes")]
+        names = [route.destination.service for route in ServiceRouter.of(entry).routes]
     elif entry.kind == "service-splitter":
-        tables = list(body.tables("Splits"))
+        names = [split.service for split in ServiceSplitter.of(entry).splits]
     elif entry.kind == "service-resolver":
-        tables = [body.table("Redirect")]
-        for failover in body.named_tables("Failover").values():
-            tables += [step for step in failover.tables("Targets") if not step.text("Peer")] or [failover]
-    elif entry.kind == "ingress-gateway":
-        return frozenset(
-            fold(service.text("Name"))
-            for listener in body.tables("Listeners")
-            for service in listener.tables("Services")
-        )
-    elif entry.kind == "service-traffic":
-        rules = (
-            rule for host in body.table("Traffic").table("routes").tables("hosts") for rule in host.tables("rules")
-        )
-        named = (one for rule in rules for one in (*rule.table("action").tables("targets"), *rule.tables("mirrors")))
-        return frozenset(fold(one.text("target").rpartition(".")[2]) for one in named) - {"", fold(entry.name)}
-    return frozenset(fold(table.text("Service")) for table in tables) - {"", fold(entry.name)}
+        names = [ServiceResolver.of(entry).redirect.service]
+        for failover in ServiceResolver.of(entry).failover.values():
+            names += [step.service for step in failover.targets if not step.peer] or [failover.service]
+    elif entry.kind == INGRESS:
+        return frozenset(map(fold, routed_services(entry)))
+    elif entry.kind == SERVICE_TRAFFIC:
+        names = [target.rpartition(".")[2] for target in stored_target_names(entry)]
+    return frozenset(map(fold, names)) - {"", fold(entry.name)}
 
 
 def concerned_services(service: str, entries: Entries) -> frozenset[str]:
@@ -254,12 +258,10 @@ class _Compiler:
             return ""
         self._agree_on_protocol(self._service)
         branches: list[Branch] = []
-        for route in _objects(entry.body.get("Routes")):
-            destination = Table(route.get("Destination"), "Destination")
-            service, subset = destination.text("Service") or self._service, destination.text("ServiceSubset")
-            branches.append(
-                Branch(route, self._resolver(self._target(service, subset)) if subset else self._next(service))
-            )
+        for route in ServiceRouter.of(entry).checked(deep=False).routes:
+            service, subset = route.destination.service or self._service, route.destination.service_subset
+            follows = self._resolver(self._target(service, subset)) if subset else self._next(service)
+            branches.append(Branch(route.json or {}, follows, settings=route))
         own: Json = {"Service": self._service, "Namespace": "default", "Partition": "default"}
         everything: Json = {"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": own}
         branches.append(Branch(everything, self._next(self._service)))
@@ -286,16 +288,15 @@ class _Compiler:
         self._depth += 1
         node = Node("splitter", name, [])
         key = self._add(node)  # added before its branches so that a cycle ends the recursion; cycles are rejected later
-        for split in _objects(entry.body.get("Splits")):
-            table = Table(split, "Splits")
-            to, subset = table.text("Service") or service, table.text("ServiceSubset")
+        for split in ServiceSplitter.of(entry).checked().splits:
+            to, subset = split.service or service, split.service_subset
             follows = self._splitter(to) if to != service and not subset else ""
             if not follows:
                 follows = self._resolver(self._target(to, subset))
                 balancer = self._nodes[follows].load_balancer
                 if node.load_balancer is None and balancer and balancer.get("Policy") in _HASH_BASED:
                     node.load_balancer = balancer  # the first applies to all splits: a route has one hash policy
-            node.branches.append(Branch(split, follows, table.number("Weight")))
+            node.branches.append(Branch(split.json or {}, follows, split.weight, split))
         self._depth -= 1
         return key
 
@@ -323,9 +324,6 @@ class _Compiler:
             return TrafficConfig().service(target.service)
         return self._service_config(target.service)
 
-    def _entry_of(self, kind: str, target: Target) -> Table:
-        return self._config_of(target).body(kind)
-
     def _followed(self, target: Target) -> Target:
         """Return the target after following redirects and applying the default subset."""
         seen: list[str] = []
@@ -335,41 +333,40 @@ class _Compiler:
             seen.append(target.id)
             if target.id in seen[:-1]:
                 raise ConfigError(f"detected circular resolver redirect: [{' -> '.join(seen)}]")
-            body = self._entry_of("service-resolver", target)
-            if "Redirect" in body:
-                redirected = self._rewritten(target, body.table("Redirect"))
+            body = self._config_of(target).resolver
+            if body.redirect.checked():
+                redirected = self._rewritten(target, body.redirect, body.redirect.datacenter, body.redirect.peer)
                 if redirected.id != target.id:
                     target = redirected
                     continue
-            if target.subset or target.peer or not body.text("DefaultSubset"):
+            if target.subset or target.peer or not body.default_subset:
                 break
-            target = self._rewritten(target, Table({"ServiceSubset": body.text("DefaultSubset")}, body.where))
+            target = self._target(target.service, body.default_subset, target.datacenter)
         return target
 
     def _ended(self, target: Target) -> Resolver:
         """Add a fully resolved target to the graph and return its resolver node."""
         service = target.service
-        body = self._entry_of("service-resolver", target)
+        body = self._config_of(target).resolver
         subsets = self._config_of(target).subsets
         if target.subset and target.subset not in subsets:
             raise ConfigError(f'service "{service}" does not have a subset named "{target.subset}"')
-        timeout_s = body.duration_s("ConnectTimeout") or CONNECT_TIMEOUT_S
+        timeout_s = body.connect_timeout_s or CONNECT_TIMEOUT_S
         if self._overrides.connect_timeout_s not in (0.0, timeout_s):
             timeout_s = self._overrides.connect_timeout_s
             self._customized.add("connect_timeout_s")
         target.connect_timeout_s = timeout_s
-        defaults, globally = self._entry_of("service-defaults", target), self._for_all_proxies()
+        defaults, globally = self._config_of(target).defaults, self._proxy_defaults
         if not target.peer:
-            own = body.given("PrioritizeByLocality")
-            target.prioritize_by_locality = globally.given("PrioritizeByLocality") if own is None else own
+            target.prioritize_by_locality = (body.prioritize_by_locality or globally.prioritize_by_locality).json
         if target.subset:
             subset = subsets[target.subset].value
             definition = {"Filter": subset.filter, "OnlyPassing": subset.only_passing}
             target.subset_definition = {name: value for name, value in definition.items() if value}
-        target.external_sni = defaults.text("ExternalSNI")
+        target.external_sni = defaults.external_sni
         if target.external_sni:
-            for field, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
-                if field in body or (field == "Subsets" and subsets):
+            for given, what in ((body.redirect, "redirects"), (subsets, "subsets"), (body.failover, "failover")):
+                if given:
                     raise ConfigError(
                         f'service "{service}" has an external SNI set; cannot define {what} for external services'
                     )
@@ -378,33 +375,28 @@ class _Compiler:
         self._targets[target.id] = target
         return Resolver(
             target.id,
-            is_default=not body.plain() and not subsets,
+            is_default=not body.json and not subsets,
             connect_timeout_s=timeout_s,
-            request_timeout_s=body.duration_s("RequestTimeout"),
-            load_balancer=body.given("LoadBalancer"),
+            request_timeout_s=body.request_timeout_s,
+            load_balancer=body.load_balancer.json,
         )
 
-    def _set_proxy_settings(self, target: Target, defaults: Table, globally: Table) -> None:
-        """Set the target's mesh gateway mode and DialedDirectly flag. This is not called for external services.
-
-        `defaults` is the body of the service-defaults entry, and `globally` is the body of the proxy-defaults entry.
-        """
-        target.dialed_directly = any(
-            one.table("TransparentProxy").flag("DialedDirectly") for one in (defaults, globally)
-        )
-        mode = defaults.table("MeshGateway").text("Mode") or globally.table("MeshGateway").text("Mode")
+    def _set_proxy_settings(self, target: Target, defaults: ServiceDefaults, globally: ProxyDefaults) -> None:
+        """Set the target's mesh gateway mode and DialedDirectly flag. This is not called for external services."""
+        target.dialed_directly = any(one.transparent_proxy.dialed_directly for one in (defaults, globally))
+        mode = defaults.mesh_gateway.mode or globally.mesh_gateway.mode
         if self._overrides.mesh_gateway_mode not in ("", mode):
             mode = self._overrides.mesh_gateway_mode
             self._customized.add("mesh_gateway_mode")
         target.mesh_gateway_mode = mode
 
     def _add_failover(self, resolver: Resolver, target: Target) -> None:
-        policies = self._entry_of("service-resolver", target).named_tables("Failover")
+        policies = self._config_of(target).resolver.failover
         failover = policies.get(target.subset) or policies.get("*")
         if failover is None:
             return
-        steps = [self._rewritten(target, failover, datacenter) for datacenter in failover.texts("Datacenters")]
-        steps = steps or [self._rewritten(target, step) for step in failover.tables("Targets")]
+        steps = [self._rewritten(target, failover, datacenter) for datacenter in failover.datacenters]
+        steps = steps or [self._rewritten(target, one, one.datacenter, one.peer) for one in failover.targets]
         steps = steps or [self._rewritten(target, failover)]
         own = target.id
         found: list[str] = []
@@ -417,9 +409,7 @@ class _Compiler:
             found.append(final.id)
         if found:
             resolver.failover = tuple(found)
-            globally = self._for_all_proxies()
-            policy = failover.given("Policy")
-            resolver.failover_policy = globally.given("FailoverPolicy") if policy is None else policy
+            resolver.failover_policy = (failover.policy or self._proxy_defaults.failover_policy).json
 
     # -- targets
 
@@ -434,19 +424,18 @@ class _Compiler:
             self._labelled.add(target.id)
         return self._targets.get(target.id, target)
 
-    def _rewritten(self, target: Target, given: Table, datacenter: str = "") -> Target:
+    def _rewritten(self, target: Target, given: NamedService, datacenter: str = "", peer: str = "") -> Target:
         """Return the target that a resolver's Redirect or Failover settings (`given`) lead to from `target`.
 
         If the settings name another service, the subset of `target` is not carried over.
         """
-        service = given.text("Service") or target.service
-        subset = given.text("ServiceSubset") or (target.subset if service == target.service else "")
-        where = datacenter or given.text("Datacenter") or target.datacenter
-        return self._target(service, subset, where, given.text("Peer"))
+        service = given.service or target.service
+        subset = given.service_subset or (target.subset if service == target.service else "")
+        return self._target(service, subset, datacenter or target.datacenter, peer)
 
-    def _for_all_proxies(self) -> Table:
-        entry = self._config.entries.get(PROXY_DEFAULTS)
-        return Table(entry.body if entry else None, "proxy-defaults global")
+    @property
+    def _proxy_defaults(self) -> ProxyDefaults:
+        return ProxyDefaults.of(self._config.entries.get(PROXY_DEFAULTS))
 
     def _agree_on_protocol(self, service: str) -> None:
         protocol = self._service_config(service).protocol.value
@@ -518,14 +507,6 @@ def _nested_too_deep(service: str) -> ConfigError:
     return ConfigError(f"service-splitter {service} is nested in {NESTED_MAX} other splitters: reduce the nesting")
 
 
-def _body(entry: ConfigEntry) -> Table:
-    return Table(entry.body, f"{entry.kind} {entry.name}")
-
-
-def _objects(value: object) -> list[Json]:
-    return [item for item in value if isinstance(item, dict)] if isinstance(value, list | tuple) else []
-
-
 def single(value: float) -> float:
     """Round to a 32-bit float, the type that Consul uses for weights."""
     (kept,) = struct.unpack("f", struct.pack("f", value))
@@ -544,20 +525,19 @@ def _within(outer: Branch, inner: Branch) -> Branch:
     precedence for requests and `outer` for responses.
     """
     share = single(single(single(outer.weight) * single(inner.weight)) / 100.0)
-    definition = dict(inner.definition)
-    for field, order in (("RequestHeaders", (outer, inner)), ("ResponseHeaders", (inner, outer))):
-        edits = _merged(*(Table(one.definition.get(field), field) for one in order))
-        definition.pop(field, None)
-        if edits:
-            definition[field] = edits
-    return Branch(definition, inner.next_node, two_decimals(share))
+    first, last = outer.settings, inner.settings
+    assert isinstance(first, Split)
+    assert isinstance(last, Split)
+    merged = {
+        "RequestHeaders": _merged(first.request_headers, last.request_headers),
+        "ResponseHeaders": _merged(last.response_headers, first.response_headers),
+    }
+    definition = {name: value for name, value in inner.definition.items() if name not in merged}
+    definition |= {name: edits for name, edits in merged.items() if edits}
+    return Branch(definition, inner.next_node, two_decimals(share), Split.decode(Table(definition, last.where)))
 
 
-def _merged(first: Table, last: Table) -> Json:
-    merged: Json = {}
-    for verb in ("Add", "Set"):
-        if pairs := dict(first.text_map(verb)) | dict(last.text_map(verb)):
-            merged[verb] = pairs
-    if removed := list(dict.fromkeys((*first.texts("Remove"), *last.texts("Remove")))):
-        merged["Remove"] = removed
-    return merged
+def _merged(first: HeaderChanges, last: HeaderChanges) -> Json:
+    removed = list(dict.fromkeys(first.remove + last.remove))
+    merged = {"Add": dict(first.add + last.add), "Set": dict(first.set + last.set), "Remove": removed}
+    return {verb: value for verb, value in merged.items() if value}

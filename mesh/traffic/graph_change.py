@@ -12,7 +12,9 @@ from mesh.model.intention import WILDCARD
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, differing, is_http_like, traffic_config
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.gateways import IngressEntry
+from mesh.traffic.entries.routing import ServiceResolver
+from mesh.traffic.entries.security import ExportedServices
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import Graph, Resolver, compile_graph, concerned_services, protocol_of, related_services
 from mesh.traffic.neutral import SERVICE_TRAFFIC
@@ -173,14 +175,13 @@ class _Change:
         This covers a redirect to another datacenter or peer, and failover to another datacenter.
         """
         for name in sorted(concerned_services(service, self._entries)):
-            entry = self._entries.get(("service-resolver", name))
-            body = Table(None if entry is None else entry.body, f"service-resolver {name}")
-            redirect, here = body.table("Redirect"), f'peer exported service "{service}" contains'
-            refuse_if(redirect.text("Datacenter"), f"{here} cross-datacenter resolver redirect")
-            refuse_if(redirect.text("Peer"), f"{here} cross-peer resolver redirect")
-            for failover in body.named_tables("Failover").values():
-                elsewhere = any(target.text("Datacenter") for target in failover.tables("Targets"))
-                refuse_if(failover.texts("Datacenters") or elsewhere, f"{here} cross-datacenter failover")
+            body = ServiceResolver.of(self._entries.get(("service-resolver", name)))
+            redirect, here = body.redirect, f'peer exported service "{service}" contains'
+            refuse_if(redirect.datacenter, f"{here} cross-datacenter resolver redirect")
+            refuse_if(redirect.peer, f"{here} cross-peer resolver redirect")
+            for failover in body.failover.values():
+                elsewhere = any(target.datacenter for target in failover.targets)
+                refuse_if(failover.datacenters or elsewhere, f"{here} cross-datacenter failover")
 
     def _check_exported_targets(self, graph: Graph) -> None:
         """Raise ConfigError if the change routes an exported TCP service to a service that it did not use before.
@@ -203,10 +204,10 @@ class _Change:
 
         If `strictly` is false, a TCP listener may also have HTTP services that have no router or splitter.
         """
-        for listener in Table(gateway.body, f"{INGRESS} {gateway.name}").tables("Listeners"):
-            wanted = listener.text("Protocol")
-            for service in listener.tables("Services"):
-                name = service.text("Name")
+        for listener in IngressEntry.of(gateway).listeners:
+            wanted = listener.protocol
+            for service in listener.services:
+                name = service.name
                 graph = self._graph(name) if name != WILDCARD else None
                 if graph is None or graph.protocol in ("", wanted):  # the protocol of a peer's service is unknown
                     continue
@@ -281,8 +282,8 @@ def exported_services(entries: Entries) -> tuple[str, ...]:
     for (kind, _), entry in entries.items():
         if kind != EXPORTED:
             continue
-        for service in Table(entry.body, f"{kind} {entry.name}").tables("Services"):
-            if any(consumer.text("Peer") for consumer in service.tables("Consumers")):
-                name = fold(service.text("Name"))
+        for service in ExportedServices.of(entry).services:
+            if any(consumer.peer for consumer in service.consumers):
+                name = fold(service.name)
                 found |= {name for kind, name in entries if kind == "service-resolver"} if name == WILDCARD else {name}
     return tuple(sorted(found))

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from mesh.traffic.edge import TlsOptions, TlsVersion
-from mesh.traffic.fields import LenientTable
+from mesh.traffic.entries.defaults import DirectionTls, MeshEntry
 from mesh.traffic.rule_checks import quoted
 
 _OLD_VERSIONS: Final = ("TLSv1_0", "TLSv1_1")
@@ -26,12 +26,11 @@ class MeshTls(NamedTuple):
     notices: list[str]
 
 
-def mesh_tls(body: LenientTable) -> MeshTls:
+def mesh_tls_of(body: MeshEntry) -> MeshTls:
     """Read the settings. In a stored entry whose limits leave no way to connect, TLS 1.3 is allowed."""
     errors, notices = list[str](), list[str]()
-    incoming, outgoing = (
-        _options(body.table("TLS").table(side), f"TLS.{side}", errors, notices) for side in ("Incoming", "Outgoing")
-    )
+    incoming = _options(body.tls.incoming.checked(), "TLS.Incoming", errors, notices)
+    outgoing = _options(body.tls.outgoing.checked(), "TLS.Outgoing", errors, notices)
     suites = set(_SUITES.values()).intersection(*filter(None, (incoming.cipher_suites, outgoing.cipher_suites)))
     needs_latest = not suites or "1.3" in (incoming.min_version, outgoing.min_version)
     if needs_latest and "1.2" in (incoming.max_version, outgoing.max_version):
@@ -40,8 +39,8 @@ def mesh_tls(body: LenientTable) -> MeshTls:
     return MeshTls(incoming, outgoing, errors, notices)
 
 
-def _options(given: LenientTable, where: str, errors: list[str], notices: list[str]) -> TlsOptions:
-    lowest, highest, named = given.text("TLSMinVersion"), given.text("TLSMaxVersion"), given.texts("CipherSuites")
+def _options(given: DirectionTls, where: str, errors: list[str], notices: list[str]) -> TlsOptions:
+    lowest, highest, named = given.min_version, given.max_version, given.cipher_suites
     if lowest in _OLD_VERSIONS:
         notices.append(f"{where}.TLSMinVersion has no effect: proxies always require TLS 1.2 or later")
     if highest in _OLD_VERSIONS:
@@ -51,7 +50,7 @@ def _options(given: LenientTable, where: str, errors: list[str], notices: list[s
         instead = "proxies use only the ECDHE_ECDSA suites with AES-GCM or ChaCha20"
         rest = "" if suites else ", so they require TLS 1.3"
         notices.append(f"listing {', '.join(unused)} in {where}.CipherSuites has no effect: {instead}{rest}")
-    if given.texts("ECDHCurves"):  # Python's `ssl` can select only a single curve, and no post-quantum group
+    if given.ecdh_curves:  # Python's `ssl` can select only a single curve, and no post-quantum group
         notices.append(f"{where}.ECDHCurves has no effect: proxies use the default key exchanges of their TLS library")
     minimum: TlsVersion = "1.3" if lowest == "TLSv1_3" or (named and not suites) else "1.2"
     return TlsOptions(minimum, "1.2" if highest in (*_OLD_VERSIONS, "TLSv1_2") else "1.3", suites)

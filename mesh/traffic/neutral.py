@@ -17,6 +17,8 @@ import msgspec
 
 from mesh.errors import ConfigError
 from mesh.model.config_entry import ConfigEntry
+from mesh.traffic.entries.routing import ServiceTrafficEntry
+from mesh.traffic.fields import LenientTable
 from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection, PoolPolicy, Probation, RetryBudget, RetryPolicy
 from mesh.traffic.route import Forward, RouteTable
 
@@ -50,12 +52,26 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
 
 def service_traffic(entry: ConfigEntry) -> ServiceTraffic:
     """Parse the `Traffic` field of an entry. Raises ConfigError naming the invalid field."""
+    given = ServiceTrafficEntry.of(entry).traffic or {}
     try:
-        value = msgspec.convert(entry.body.get("Traffic") or {}, ServiceTraffic)
+        value = msgspec.convert(given, ServiceTraffic)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{SERVICE_TRAFFIC} {entry.name}: {error}") from None
-    _check_names(entry.body.get("Traffic") or {}, value, f"{SERVICE_TRAFFIC} {entry.name}")
+    _check_names(given, value, f"{SERVICE_TRAFFIC} {entry.name}")
     return value
+
+
+def stored_target_names(entry: ConfigEntry) -> list[str]:
+    """Return the targets that an entry's routes name, even if the entry is otherwise invalid."""
+    hosts = stored_routes(entry).tables("hosts")
+    rules = (rule for host in hosts for rule in host.tables("rules"))
+    named = (one for rule in rules for one in (*rule.table("action").tables("targets"), *rule.tables("mirrors")))
+    return [one.text("target") for one in named]
+
+
+def stored_routes(entry: ConfigEntry) -> LenientTable:
+    """Return the JSON of an entry's routes, without validating it."""
+    return LenientTable(ServiceTrafficEntry.of(entry).traffic).table("routes")
 
 
 def target_names(routes: RouteTable) -> tuple[str, ...]:

@@ -11,9 +11,11 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import intention_name_problem
 from mesh.model.owners import is_registration_only
 from mesh.model.peering import EXPORTS_KIND
-from mesh.traffic.fields import Table, lenient_body
+from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults, ServiceDefaults, UpstreamSettings
+from mesh.traffic.entries.gateways import TerminatingEntry
+from mesh.traffic.entries.security import ExportedServices, ServiceIntentions
 from mesh.traffic.gateways import TERMINATING
-from mesh.traffic.mesh_tls import mesh_tls
+from mesh.traffic.mesh_tls import mesh_tls_of
 from mesh.traffic.proxy_keys import unknown_proxy_keys
 from mesh.traffic.rule_checks import quoted
 
@@ -50,19 +52,24 @@ def without_effect(entry: ConfigEntry) -> Iterator[str]:
         if is_set(entry.body, path):
             yield f"{path} has no effect{ending}"
     if entry.kind == "mesh":
-        yield from mesh_tls(lenient_body(entry)).notices
+        yield from mesh_tls_of(MeshEntry.of(entry)).notices
     if entry.kind == "proxy-defaults":
-        yield from unknown_proxy_keys(lenient_body(entry).table("Config").plain())
-    upstreams = lenient_body(entry).table("UpstreamConfig")
-    for name, key in CENTRAL_OVERRIDES.items() if entry.kind == "service-defaults" else ():
-        if any(one.text(name) for one in (upstreams.table("Defaults"), *upstreams.tables("Overrides"))):
-            yield f"{name} has no effect: set {key} in the upstream's Config in the registration instead"
-    for service in lenient_body(entry).tables("Services") if entry.kind == TERMINATING else ():
-        if service.text("SNI") and not service.text("CAFile"):
-            yield f"SNI of service {service.text('Name')} has no effect without CAFile: connections are in plaintext"
-    for service in lenient_body(entry).tables("Services") if entry.kind == EXPORTS_KIND else ():
-        if not all(one.text("Peer") for one in service.tables("Consumers")):
-            yield f"a consumer of service {service.text('Name')} has no effect without Peer: Mesh has no partitions"
+        yield from unknown_proxy_keys(ProxyDefaults.of(entry).config)
+    for name in central_overrides(ServiceDefaults.of(entry)) if entry.kind == "service-defaults" else ():
+        key = CENTRAL_OVERRIDES[name]
+        yield f"{name} has no effect: set {key} in the upstream's Config in the registration instead"
+    for service in TerminatingEntry.of(entry).services if entry.kind == TERMINATING else ():
+        if service.sni and not service.ca_file:
+            yield f"SNI of service {service.name} has no effect without CAFile: connections are in plaintext"
+    for export in ExportedServices.of(entry).services if entry.kind == EXPORTS_KIND else ():
+        if not all(one.peer for one in export.consumers):
+            yield f"a consumer of service {export.name} has no effect without Peer: Mesh has no partitions"
+
+
+def central_overrides(defaults: ServiceDefaults) -> tuple[str, ...]:
+    """Return the fields of `CENTRAL_OVERRIDES` that are set for any upstream."""
+    upstreams = (defaults.upstream_config.defaults.json, *(one.json for one in defaults.upstream_config.overrides))
+    return tuple(name for name in CENTRAL_OVERRIDES if is_set(upstreams, name))
 
 
 def is_set(value: object, path: str) -> bool:
@@ -86,40 +93,38 @@ def protocol_problem(protocol: str, where: str) -> str:
     return f"{where} {quoted(protocol)} is not one of {', '.join(PROTOCOLS)}{hint}"
 
 
-def _gateway_mode_problems(settings: Table, where: str) -> Iterator[str]:
-    mode = settings.table("MeshGateway").text("Mode")
+def _gateway_mode_problems(settings: ServiceDefaults | ProxyDefaults | UpstreamSettings, where: str) -> Iterator[str]:
+    mode = settings.mesh_gateway.mode
     if mode not in ("", "none", "local", "remote"):  # sidecars would bypass the gateways
         yield f"{where}MeshGateway.Mode {quoted(mode)} is not one of none, local, remote"
 
 
 def not_followed(entry: ConfigEntry) -> Iterator[str]:
     """Yield an error message for each unsupported setting in the entry."""
-    body = Table(entry.body, f"{entry.kind} {entry.name}")
     match entry.kind:
         case "service-defaults":
-            upstreams = body.table("UpstreamConfig")
-            named = [("", body), ("UpstreamConfig.Defaults.", upstreams.table("Defaults"))]
-            named += [(f"UpstreamConfig.Overrides[{number}].", one)
-                      for number, one in enumerate(upstreams.tables("Overrides"))]  # fmt: skip
-            for where, one in named:
-                yield from filter(None, [protocol_problem(one.text("Protocol"), f"{where}Protocol")])
+            body = ServiceDefaults.of(entry)
+            levels: list[ServiceDefaults | UpstreamSettings] = [body, body.upstream_config.defaults]
+            for one in (*levels, *body.upstream_config.overrides):
+                where = f"{one.where}.".removeprefix(f"{body.where}.")
+                yield from filter(None, [protocol_problem(one.protocol, f"{where}Protocol")])
                 yield from _gateway_mode_problems(one, where)
         case "service-intentions":
-            names = entry.name, *(one.text("Name") for one in body.tables("Sources"))
+            names = entry.name, *(one.name for one in ServiceIntentions.of(entry).sources)
             yield from filter(None, map(intention_name_problem, names))
         case "proxy-defaults":
-            yield from _gateway_mode_problems(body, "")
-            protocol = body.table("Config").plain().get("protocol")
-            yield from filter(None, [protocol_problem(str(protocol or ""), "Config.protocol")])
-            for key, value in body.table("Config").plain().items():
+            general = ProxyDefaults.of(entry)
+            yield from _gateway_mode_problems(general, "")
+            yield from filter(None, [protocol_problem(str(general.config.get("protocol") or ""), "Config.protocol")])
+            for key, value in general.config.items():
                 if is_registration_only(key, value):
                     yield f"Config.{key} cannot be a default: set it in the registration of each sidecar"
         case "mesh":
-            yield from mesh_tls(lenient_body(entry)).errors
-            paths = body.table("HTTP").table("Incoming").table("RequestNormalization")
-            if paths.flag("InsecureDisablePathNormalization"):
+            yield from mesh_tls_of(MeshEntry.of(entry)).errors
+            paths = MeshEntry.of(entry).http.incoming.request_normalization
+            if paths.insecure_disable_path_normalization:
                 yield "InsecureDisablePathNormalization is not supported: paths are always normalized for intentions"
-            if paths.text("HeadersWithUnderscoresAction") not in ("", "ALLOW"):
+            if paths.headers_with_underscores_action not in ("", "ALLOW"):
                 yield "HeadersWithUnderscoresAction can only be ALLOW: such headers are forwarded"
-            if paths.text("PathWithEscapedSlashesAction") not in _SLASHES:
+            if paths.path_with_escaped_slashes_action not in _SLASHES:
                 yield f"PathWithEscapedSlashesAction is not one of {', '.join(filter(None, _SLASHES))}"

@@ -1,7 +1,9 @@
 """Conversion of Consul's load balancer, passive health check and rate limit settings to traffic policies."""
 
 from mesh.errors import ConfigError
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.defaults import InstanceRateLimit, PassiveHealthCheck, PathRateLimit
+from mesh.traffic.entries.routing import HashedAttribute, ServiceResolver
+from mesh.traffic.fields import whole
 from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, OutlierDetection, RateLimit
 
 _KINDS: dict[str, BalancerKind] = {
@@ -17,78 +19,73 @@ _KINDS: dict[str, BalancerKind] = {
 BALANCER_POLICIES = tuple(_KINDS)
 
 
-def load_balancing(resolver: Table) -> LoadBalancing | None:
+def load_balancing_of(resolver: ServiceResolver) -> LoadBalancing | None:
     """Convert a service-resolver's `LoadBalancer`, or return None if it has none. Raises ConfigError if invalid."""
-    if "LoadBalancer" not in resolver:
+    if not (given := resolver.checked().load_balancer):
         return None
-    table = resolver.table("LoadBalancer")
-    policy = table.text("Policy")
+    policy = given.policy
     if policy not in _KINDS:
-        raise ConfigError(f"{table.where}.Policy: {policy!r} is not one of {', '.join(filter(None, _KINDS))}")
+        raise ConfigError(f"{given.where}.Policy: {policy!r} is not one of {', '.join(filter(None, _KINDS))}")
     kind = _KINDS[policy]
-    policies = table.tables("HashPolicies")
-    hashes = tuple(_hash_policy(one) for one in policies if one.flag("SourceIP") or one.text("Field"))
+    hashes = tuple(_hash_policy(one) for one in given.hash_policies if one.source_ip or one.field)
     if hashes and kind not in ("ring_hash", "maglev"):
-        raise ConfigError(f"{table.where}.HashPolicies are only for ring_hash and maglev, not {policy}")
-    ring, least = table.table("RingHashConfig"), table.table("LeastRequestConfig")
-    standard = LoadBalancing()
+        raise ConfigError(f"{given.where}.HashPolicies are only for ring_hash and maglev, not {policy}")
+    ring, standard = given.ring_hash_config, LoadBalancing()
     return LoadBalancing(
         kind,
-        choice_count=max(2, least.integer("ChoiceCount")),
+        choice_count=max(2, given.least_request_config.choice_count),
         hash_policies=hashes,
-        ring_size_min=ring.integer("MinimumRingSize") or standard.ring_size_min,
-        ring_size_max=ring.integer("MaximumRingSize") or standard.ring_size_max,
-        locality="prefer" if "PrioritizeByLocality" in resolver else "ignore",
+        ring_size_min=ring.minimum_ring_size or standard.ring_size_min,
+        ring_size_max=ring.maximum_ring_size or standard.ring_size_max,
+        locality="prefer" if resolver.prioritize_by_locality else "ignore",
     )
 
 
-def _hash_policy(table: Table) -> HashPolicy:
-    terminal = table.flag("Terminal")
-    field, name = table.text("Field"), table.text("FieldValue")
-    if table.flag("SourceIP"):
+def _hash_policy(given: HashedAttribute) -> HashPolicy:
+    terminal = given.terminal
+    field, name = given.field, given.field_value
+    if given.source_ip:
         if field:
-            raise ConfigError(f"{table.where} has both SourceIP and Field; set only one of them")
+            raise ConfigError(f"{given.where} has both SourceIP and Field; set only one of them")
         return HashPolicy("source_ip", terminal=terminal)
     if not name:
-        raise ConfigError(f"{table.where} has no FieldValue")
+        raise ConfigError(f"{given.where} has no FieldValue")
     match field:
         case "header":
             return HashPolicy("header", name.lower(), terminal=terminal)
         case "query_parameter":
             return HashPolicy("query", name, terminal=terminal)
         case "cookie":
-            cookie = table.table("CookieConfig")
-            ttl_s = 0.0 if cookie.flag("Session") else cookie.duration_s("TTL") or None  # None: do not generate it
-            return HashPolicy("cookie", name, ttl_s, cookie.text("Path"), terminal)
+            cookie = given.cookie_config
+            ttl_s = 0.0 if cookie.session else cookie.ttl_s or None  # None: do not generate it
+            return HashPolicy("cookie", name, ttl_s, cookie.path, terminal)
         case _:
-            raise ConfigError(f"{table.where}.Field: {field!r} is not one of header, cookie and query_parameter")
+            raise ConfigError(f"{given.where}.Field: {field!r} is not one of header, cookie and query_parameter")
 
 
-def passive_health_check(table: Table) -> OutlierDetection:
+def outlier_detection_of(given: PassiveHealthCheck) -> OutlierDetection:
     """Convert a `PassiveHealthCheck`. Fields that are not set get Envoy's defaults."""
     standard = OutlierDetection()
-    base_s = table.duration_s("BaseEjectionTime") or standard.base_ejection_time_s
+
+    def percent(value: float | None, name: str, default: int) -> int:
+        return default if value is None else whole(value, f"{given.where}.{name}", most=100)
+
+    base_s = given.checked().base_ejection_time_s or standard.base_ejection_time_s
     return OutlierDetection(
-        consecutive_5xx=table.integer("MaxFailures") or standard.consecutive_5xx,
-        enforcing_consecutive_5xx=(
-            table.integer("EnforcingConsecutive5xx", most=100)
-            if "EnforcingConsecutive5xx" in table
-            else standard.enforcing_consecutive_5xx
+        consecutive_5xx=given.max_failures or standard.consecutive_5xx,
+        enforcing_consecutive_5xx=percent(
+            given.enforcing_consecutive_5xx, "EnforcingConsecutive5xx", standard.enforcing_consecutive_5xx
         ),
-        interval_s=table.duration_s("Interval") or standard.interval_s,
+        interval_s=given.interval_s or standard.interval_s,
         base_ejection_time_s=base_s,
         max_ejection_time_s=max(base_s, standard.max_ejection_time_s),
-        max_ejection_percent=(
-            table.integer("MaxEjectionPercent", most=100)
-            if "MaxEjectionPercent" in table
-            else standard.max_ejection_percent
-        ),
+        max_ejection_percent=percent(given.max_ejection_percent, "MaxEjectionPercent", standard.max_ejection_percent),
     )
 
 
-def rate_limit(table: Table) -> RateLimit | None:
+def rate_limit_of(given: InstanceRateLimit | PathRateLimit) -> RateLimit | None:
     """Convert `RequestsPerSecond` and `RequestsMaxBurst` to a rate limit. Return None if no rate is set."""
-    rate = table.integer("RequestsPerSecond")
+    rate = given.checked().requests_per_second
     if not rate:
         return None
-    return RateLimit(max(rate, table.integer("RequestsMaxBurst")), rate, 1.0)
+    return RateLimit(max(rate, given.requests_max_burst), rate, 1.0)

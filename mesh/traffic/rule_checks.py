@@ -4,7 +4,8 @@ import json
 from collections.abc import Sequence
 
 from mesh.errors import ConfigError, InvalidField, listed
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.defaults import DirectionTls
+from mesh.traffic.entries.gateways import ApiListenerTls, GatewayTlsSettings
 
 _VERSIONS = ("TLSv1_0", "TLSv1_1", "TLSv1_2", "TLSv1_3")  # oldest first
 _VERSIONS_WITH_SUITES = ("", "TLS_AUTO", *_VERSIONS[:3])
@@ -50,12 +51,12 @@ def is_domain_name(text: str) -> bool:
     return len(text) < 255 and all(0 < len(label.encode()) <= 63 for label in labels)
 
 
-def check_tls(table: Table, prefix: str, where: str = "") -> None:
+def check_tls_limits(tls: DirectionTls | GatewayTlsSettings | ApiListenerTls, where: str = "") -> None:
     """Raise ConfigError if the TLS versions or cipher suites in a config entry's TLS settings are invalid.
 
-    The version fields are named `{prefix}MinVersion` and `{prefix}MaxVersion`. Each error message starts with `where`.
+    Each error message starts with `where`.
     """
-    low, high = table.text(f"{prefix}MinVersion"), table.text(f"{prefix}MaxVersion")
+    low, high, suites = tls.min_version, tls.max_version, tls.cipher_suites
     known = ("TLS_AUTO", *_VERSIONS)
     for version in (low, high):
         refuse_if(
@@ -66,7 +67,6 @@ def check_tls(table: Table, prefix: str, where: str = "") -> None:
         low in _VERSIONS and high in _VERSIONS and high < low,
         f"{where}configuring max version {high} less than the configured min version {low} is invalid",
     )
-    suites = table.texts("CipherSuites")
     refuse_if(
         suites and low not in _VERSIONS_WITH_SUITES,
         f"{where}configuring CipherSuites is only applicable to connections negotiated with TLS 1.2 or earlier, "

@@ -29,6 +29,7 @@ from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.names import fold
 from mesh.state.validation import intentions_of
+from mesh.traffic.entries.security import ServiceIntentions
 
 SINCE_S_DEFAULT = 900.0
 SINCE_S_MAX = MINUTES * 60.0
@@ -233,7 +234,7 @@ def _proposal(body: object, *, least: int) -> tuple[list[Intention], list[str]]:
         if entry.name in destinations:
             raise InvalidRequest(f"the proposal has two entries for {entry.name!r}")
         destinations.append(entry.name)
-        if entry.body.get("Sources"):
+        if ServiceIntentions.of(entry).sources:
             rules.extend(_audited_rules(entry))
     return rules, destinations
 

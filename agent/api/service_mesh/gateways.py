@@ -31,7 +31,7 @@ from mesh.model.summary import (
     summaries,
     summaries_in_steps,
 )
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.security import ExportedServices
 from mesh.traffic.gateways import (
     API_GATEWAY,
     HTTP_ROUTE,
@@ -203,9 +203,9 @@ class GatewaysApi(StateFamily):
         nodes = await self._backend(request).read(ListNodeHealth(), options)
         consumers: dict[str, set[str]] = {}
         for entry in entries.value:
-            for exported in Table(entry.body, f"{entry.kind} {entry.name}").tables("Services"):
-                name = exported.text("Name")
-                peers = {consumer.text("Peer") for consumer in exported.tables("Consumers")} - {""}
+            for exported in ExportedServices.of(entry).services:
+                name = exported.name
+                peers = {consumer.peer for consumer in exported.consumers} - {""}
                 for service in _plain_services(nodes.value) if name == WILDCARD else (name,):
                     consumers.setdefault(service, set()).update(peers)
         rows = [{"Service": name, "Consumers": {"Peers": sorted(consumers[name])}} for name in sorted(consumers)]

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.gateways.consul.conditions import gateway_conditions, met, unmet
-from mesh.gateways.consul.jwt import Requirement, guards, overridden, providers_of, requirement_in
+from mesh.gateways.consul.jwt import Requirement, guards, overridden, providers_of, requirement_of
 from mesh.gateways.consul.routes import Route
 from mesh.gateways.consul.settings import (
     CERTIFICATE_KINDS,
     MESH_LEAF,
     UNAVAILABLE,
     checked_host,
-    sds_certificate,
-    target_policies,
-    tls_options,
+    limited_policies,
+    sds_certificate_of,
+    tls_options_of,
     unusable_certificates,
 )
 from mesh.gateways.hostnames import ANY_HOST
@@ -30,7 +30,8 @@ from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.gateways import ApiGatewayEntry, ApiListener, GatewayTlsSettings, Reference
+from mesh.traffic.fields import whole
 from mesh.traffic.gateways import API_GATEWAY, route_hostnames
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule, VirtualHost
@@ -62,39 +63,37 @@ class ApiGateway:
         self.source = entry_source(entry)
         self.sections: list[Section] = []
         self.problems: list[Condition] = []
-        body = Table(entry.body, str(self.source))
-        self.defaults = body.table("Defaults")
-        for listener in body.tables("Listeners"):
+        body = ApiGatewayEntry.of(entry).checked(deep=False)
+        self.defaults = body.defaults
+        for listener in body.listeners:
             try:
-                self.sections.append(_section(listener, body.table("TLS"), entries))
+                self.sections.append(_section(listener.checked(), body.tls.checked(), entries))
             except ConfigError as error:
-                self.problems.append(unmet("Accepted", "InvalidListener", str(error), listener.text("Name")))
+                self.problems.append(unmet("Accepted", "InvalidListener", str(error), listener.name))
 
     def is_like(self, other: "ApiGateway") -> bool:
         """Return whether the same routes bind to both in the same way."""
-        own = self.source, self.sections, self.problems, self.defaults.plain()
-        return own == (other.source, other.sections, other.problems, other.defaults.plain())
+        own = self.source, self.sections, self.problems, self.defaults.json
+        return own == (other.source, other.sections, other.problems, other.defaults.json)
 
 
-def _section(listener: Table, general: Table, entries: Entries) -> Section:
-    is_http, own = listener.text("Protocol") != "tcp", listener.table("TLS")
-    certificates = tuple(map(_certificate, own.tables("Certificates"))) + sds_certificate(own, entries)
-    certificates = (
-        certificates or sds_certificate(general, entries) or ((MESH_LEAF,) if general.flag("Enabled") else ())
-    )
-    tls = ListenerTls(certificates, options=tls_options(own, general)) if certificates else None
-    if tls is None and (own.text("MinVersion") or own.text("MaxVersion") or own.texts("CipherSuites")):
+def _section(listener: ApiListener, general: GatewayTlsSettings, entries: Entries) -> Section:
+    is_http, own = listener.protocol != "tcp", listener.tls
+    certificates = tuple(map(_certificate, own.certificates)) + sds_certificate_of(own, entries)
+    certificates = certificates or sds_certificate_of(general, entries) or ((MESH_LEAF,) if general.enabled else ())
+    tls = ListenerTls(certificates, options=tls_options_of(own, general)) if certificates else None
+    if tls is None and (own.min_version or own.max_version or own.cipher_suites):
         raise ConfigError(f"{own.where} sets TLS parameters without a certificate: set Certificates")
-    hostname = listener.text("Hostname").lower().removesuffix(".") or ANY_HOST
-    checked_host(VirtualHost((), listener.text("Name"), (hostname,)))
-    default, override = (requirement_in(listener.table(field)) for field in ("Default", "Override"))
-    head_kb = listener.integer("MaxRequestHeadersKB", most=HEAD_KB_MAX)
+    hostname = listener.hostname.lower().removesuffix(".") or ANY_HOST
+    checked_host(VirtualHost((), listener.name, (hostname,)))
+    default, override = requirement_of(listener.default), requirement_of(listener.override)
+    head_kb = whole(listener.max_request_headers_kb, f"{listener.where}.MaxRequestHeadersKB", most=HEAD_KB_MAX)
     if not is_http and (default or override or head_kb):
         raise ConfigError(f"{listener.where}: JWT policies and MaxRequestHeadersKB need an HTTP listener")
-    if not (port := listener.integer("Port", most=65535)):
+    if not (port := whole(listener.port, f"{listener.where}.Port", most=65535)):
         raise ConfigError(f"{listener.where} has no Port")
     without_routes = Listener(
-        listener.text("Name"),
+        listener.name,
         port,
         ("https" if tls else "http") if is_http else ("tls" if tls else "tcp"),
         () if hostname == ANY_HOST else (hostname,),
@@ -104,12 +103,12 @@ def _section(listener: Table, general: Table, entries: Entries) -> Section:
     return Section(without_routes, default, override)
 
 
-def _certificate(reference: Table) -> CredentialRef:
-    if reference.text("Kind") == "Secret":  # Mesh's addition, for automatic HTTPS
-        namespace, _, name = reference.text("Name").rpartition("/")
+def _certificate(reference: Reference) -> CredentialRef:
+    if reference.kind == "Secret":  # Mesh's addition, for automatic HTTPS
+        namespace, _, name = reference.name.rpartition("/")
         return CredentialRef("Secret", name, namespace or DEFAULT_NAMESPACE)
-    kind = next((kind for kind in CERTIFICATE_KINDS if kind == reference.text("Kind")), CERTIFICATE_KINDS[0])
-    return CredentialRef(kind, reference.text("Name"))
+    kind = next((kind for kind in CERTIFICATE_KINDS if kind == reference.kind), CERTIFICATE_KINDS[0])
+    return CredentialRef(kind, reference.name)
 
 
 class Attachment(NamedTuple):
@@ -175,7 +174,7 @@ class Binding:
         policies: dict[str, TargetPolicy] = {}
         for backend, limits in self.route.limits:
             try:
-                policies = target_policies(backend, limits, gateway.defaults) | policies
+                policies = limited_policies(backend, limits, gateway.defaults) | policies
             except ConfigError as error:
                 self._problems.append(str(error))
         for one in self.route.matched:

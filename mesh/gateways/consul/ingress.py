@@ -12,9 +12,9 @@ from mesh.gateways.consul.settings import (
     MESH_LEAF,
     UNAVAILABLE,
     checked_host,
-    sds_certificate,
-    target_policies,
-    tls_options,
+    limited_policies,
+    sds_certificate_of,
+    tls_options_of,
     unusable_certificates,
 )
 from mesh.gateways.model import Condition, Gateway, Listener, ListenerTls, Status
@@ -22,8 +22,9 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label
 from mesh.model.intention import WILDCARD
 from mesh.names import fold
-from mesh.traffic.consul import header_edits
-from mesh.traffic.fields import Table
+from mesh.traffic.consul import header_edits_of
+from mesh.traffic.entries.gateways import IngressEntry, IngressListener, IngressService
+from mesh.traffic.fields import whole
 from mesh.traffic.gateways import INGRESS
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule, VirtualHost, WeightedTarget
@@ -42,7 +43,7 @@ class IngressGateway:
         mesh_services: Collection[str],
     ) -> None:
         self._source = entry_source(entry)
-        self._body = Table(entry.body, str(self._source))
+        self._body = IngressEntry.of(entry)
         self._config = config
         self._backend_of = backend_of
         self._mesh_services = mesh_services
@@ -55,8 +56,8 @@ class IngressGateway:
     def compile(self) -> tuple[Gateway, Status]:
         """Return the gateway with its valid listeners, and its status. Raise ConfigError if it has no valid form."""
         listeners: list[Listener] = []
-        for listener in self._body.tables("Listeners"):
-            name = f"{listener.number('Port'):g}"
+        for listener in self._body.checked(deep=False).listeners:
+            name = f"{listener.port:g}"
             try:
                 listeners.append(self._listener(listener, name))
             except ConfigError as error:
@@ -71,11 +72,9 @@ class IngressGateway:
         )
         return gateway, Status(gateway_conditions(self._problems), self._exposed, backends=tuple(sorted(self._routed)))
 
-    def _listener(self, listener: Table, name: str) -> Listener:
-        port = listener.integer("Port", least=1, most=65535)
-        if not port:
-            raise ConfigError(f"{listener.where} has no Port")
-        is_http = listener.text("Protocol") not in ("", "tcp")
+    def _listener(self, listener: IngressListener, name: str) -> Listener:
+        port = whole(listener.checked(deep=False).port, f"{listener.where}.Port", least=1, most=65535)
+        is_http = listener.protocol not in ("", "tcp")
         tls = self._tls(listener, name)
         hosts: list[VirtualHost] = []
         tcp_routes: list[TcpRule] = []
@@ -94,7 +93,7 @@ class IngressGateway:
                         VirtualHost((Rule(UNAVAILABLE, name=backend.service),), backend.service, domains)
                     )
                     host = checked_host(_with_header_edits(host, service))
-                policies = target_policies(backend, service, self._body.table("Defaults")) | policies
+                policies = limited_policies(backend, service, self._body.defaults) | policies
                 reason = "InvalidDiscoveryChain"
                 backend.require(http=is_http)
                 host = replace(host, rules=backend.rules)
@@ -116,43 +115,41 @@ class IngressGateway:
             policies=policies,
         )
 
-    def _services(self, listener: Table) -> Iterator[tuple[Table, Backend]]:
+    def _services(self, listener: IngressListener) -> Iterator[tuple[IngressService, Backend]]:
         """Yield the services of a listener: those that it names, then the other services that have its protocol."""
-        named = {fold(service.text("Name")): service for service in listener.tables("Services")}
+        named = {fold(service.name): service for service in listener.services}
         wildcard = named.pop(WILDCARD, None)
         for service in named.values():
-            yield service, self._backend(service.text("Name"))
+            yield service, self._backend(service.name)
         if wildcard is not None:
             self._has_wildcard = True
             for name in sorted(self._mesh_services):
-                if fold(name) not in named and (backend := self._backend(name)).protocol == listener.text("Protocol"):
+                if fold(name) not in named and (backend := self._backend(name)).protocol == listener.protocol:
                     yield wildcard, backend
 
     def _backend(self, service: str) -> Backend:
         backend = self._used[service] = self._backend_of(service)
         return backend
 
-    def _tls(self, listener: Table, name: str) -> ListenerTls | None:
-        own, general = listener.table("TLS"), self._body.table("TLS")
-        default = sds_certificate(own, self._config.entries) or sds_certificate(general, self._config.entries)
-        if not default and (own.flag("Enabled") or general.flag("Enabled")):
+    def _tls(self, listener: IngressListener, name: str) -> ListenerTls | None:
+        own, general = listener.tls.checked(), self._body.tls.checked()
+        default = sds_certificate_of(own, self._config.entries) or sds_certificate_of(general, self._config.entries)
+        if not default and (own.enabled or general.enabled):
             default = (MESH_LEAF,)
-        others = (
-            sds_certificate(service.table("TLS"), self._config.entries) for service in listener.tables("Services")
-        )
+        others = (sds_certificate_of(service.tls, self._config.entries) for service in listener.services)
         certificates = tuple(dict.fromkeys((*default, *(one for found in others for one in found))))
         self._problems += unusable_certificates(certificates, self._config, name)
-        return ListenerTls(certificates, options=tls_options(own, general)) if certificates else None
+        return ListenerTls(certificates, options=tls_options_of(own, general)) if certificates else None
 
 
-def _domains(service: Table, name: str) -> tuple[str, ...]:
+def _domains(service: IngressService, name: str) -> tuple[str, ...]:
     """Return the host patterns of a service. A port in `Hosts` is dropped, because requests match with any port."""
     short = fold(split_label(name)[0])
-    hosts = (host.lower() for host in service.texts("Hosts"))
+    hosts = (host.lower() for host in service.hosts)
     bare = (host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() and ":" in host else host for host in hosts)
     return tuple(dict.fromkeys(host.removesuffix(".") for host in bare)) or (f"{short}.ingress.*",)
 
 
-def _with_header_edits(host: VirtualHost, service: Table) -> VirtualHost:
-    request, response = (header_edits(service.table(field)) for field in ("RequestHeaders", "ResponseHeaders"))
+def _with_header_edits(host: VirtualHost, service: IngressService) -> VirtualHost:
+    request, response = header_edits_of(service.request_headers), header_edits_of(service.response_headers)
     return replace(host, request_headers=request, response_headers=response)

@@ -9,7 +9,7 @@ from mesh.errors import ConfigError, Refused
 from mesh.model.claims import provider_of
 from mesh.model.match import NamedMatch, RouteMatch
 from mesh.model.token_requirement import alternatives, failures
-from mesh.traffic.fields import Table
+from mesh.traffic.entries.gateways import ListenerPolicy, RequestFilters
 from mesh.traffic.route import DirectResponse, HeaderEdits, Rule
 
 # For each provider, the conditions on its JWT. The first is that the JWT is present. Without any, no JWT is required.
@@ -20,11 +20,11 @@ _DENIED: Final = DirectResponse(403, "the JWT lacks a required claim")
 _CHALLENGE: Final = HeaderEdits(set=(("www-authenticate", "Bearer"),))
 
 
-def requirement_in(table: Table) -> Requirement:
+def requirement_of(given: ListenerPolicy | RequestFilters) -> Requirement:
     """Return the requirement in the `JWT` field of an object. Raise ConfigError if it is invalid."""
-    jwt = table.table("JWT")
+    jwt = given.checked().jwt
     try:
-        found = alternatives(jwt.plain(), jwt.where) if jwt.tables("Providers") else ()
+        found = alternatives(jwt.json, jwt.where) if jwt.providers else ()
         failures(found)
     except Refused as error:
         raise ConfigError(str(error)) from None

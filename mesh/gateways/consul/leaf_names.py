@@ -9,7 +9,7 @@ from typing import Final
 
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
-from mesh.traffic.fields import LenientTable, lenient_body
+from mesh.traffic.entries.gateways import ApiGatewayEntry, IngressEntry
 from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, INGRESS, route_links
 
 NAMES_MAX: Final = 500  # about 15 KiB; some clients reject a larger certificate
@@ -23,24 +23,24 @@ def leaf_dns_names(service: str, entries_of: EntriesOf, datacenter: str, domains
     names: list[str] = []
     for kind, label in ((INGRESS, "ingress"), (API_GATEWAY, API_GATEWAY)):
         for entry in (one for one in entries_of(kind) if fold(one.name) == fold(service)):
-            body = lenient_body(entry)
-            is_general = body.table("TLS").flag("Enabled")
-            listeners = [one for one in body.tables("Listeners") if is_general or one.table("TLS").flag("Enabled")]
-            if listeners:
+            if (hosts := _hosts(entry, entries_of)) is not None:
                 names += (f"*.{label}.{zone}" for domain in domains for zone in (domain, f"{datacenter}.{domain}"))
-                names += _hosts(entry, listeners, entries_of)
+                names += sorted(host.partition(":")[0].removesuffix(".") for host in hosts)
     valid = (name for name in map(fold, names) if _HOST.fullmatch(name) and not _names_an_agent(name, datacenter))
     return tuple(dict.fromkeys(valid))[:NAMES_MAX]
 
 
-def _hosts(gateway: ConfigEntry, listeners: Sequence[LenientTable], entries_of: EntriesOf) -> list[str]:
-    hosts = [listener.text("Hostname") for listener in listeners]
-    for service in (one for listener in listeners for one in listener.tables("Services")):
-        given = service.plain().get("Hosts")
-        hosts += map(str, given) if isinstance(given, list | tuple) else ()
-    if gateway.kind == API_GATEWAY:
-        hosts += (host for link in route_links((gateway,), entries_of(HTTP_ROUTE)) for host in link.hosts)
-    return sorted(host.partition(":")[0].removesuffix(".") for host in hosts)
+def _hosts(gateway: ConfigEntry, entries_of: EntriesOf) -> list[str] | None:
+    """Return the host names of the listeners that have `TLS.Enabled`, or None if there is no such listener."""
+    if gateway.kind == INGRESS:
+        ingress = IngressEntry.of(gateway)
+        enabled = [one for one in ingress.listeners if ingress.tls.enabled or one.tls.enabled]
+        return [host for one in enabled for service in one.services for host in service.hosts] if enabled else None
+    body = ApiGatewayEntry.of(gateway)
+    if not (body.tls.enabled and body.listeners):
+        return None
+    routed = (host for link in route_links((gateway,), entries_of(HTTP_ROUTE)) for host in link.hosts)
+    return [*(listener.hostname for listener in body.listeners), *routed]
 
 
 def _names_an_agent(name: str, datacenter: str) -> bool:

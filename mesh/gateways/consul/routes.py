@@ -9,13 +9,23 @@ from typing import Final, NamedTuple, get_args
 from mesh.errors import ConfigError
 from mesh.gateways.consul.backends import Backend, combined_edits
 from mesh.gateways.consul.inlining import Destination, Filters, inlined_rules
-from mesh.gateways.consul.jwt import Requirement, requirement_in
+from mesh.gateways.consul.jwt import Requirement, requirement_of
 from mesh.gateways.consul.settings import UNAVAILABLE, checked_host
 from mesh.gateways.model import INVALID_BACKEND
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import NamedMatch, PathKind, PathMatch, RouteMatch, StringKind, StringMatch
-from mesh.traffic.consul import header_edits, retry_policy, timeouts
-from mesh.traffic.fields import Table
+from mesh.traffic.consul import header_edits_of, retry_policy_of, timeouts_of
+from mesh.traffic.entries.gateways import (
+    HeaderComparison,
+    HttpRouteEntry,
+    HttpRule,
+    HttpService,
+    NamedComparison,
+    RuleMatch,
+    ServiceLimits,
+    TcpRouteEntry,
+    TcpService,
+)
 from mesh.traffic.gateways import HTTP_ROUTE
 from mesh.traffic.policy import Timeouts
 from mesh.traffic.route import Rule, VirtualHost, WeightedTarget
@@ -56,32 +66,33 @@ class Route:
         self.matched: list[Matched] = []
         self.tcp_rule = TcpRule((), entry.name)
         self.backends: dict[str, Backend] = {}
-        self.limits: list[tuple[Backend, Table]] = []
+        self.limits: list[tuple[Backend, ServiceLimits]] = []
         self.problems: list[str] = []
         self.chain_problems: list[str] = []
         self._backend_of = backend_of
         try:
-            self._compile(Table(entry.body, f"{entry.kind} {entry.name}"))
+            self._compile((HttpRouteEntry if self.is_http else TcpRouteEntry).of(entry).checked(deep=False))
         except ConfigError as error:
             self.problems.append(str(error))
 
-    def _compile(self, body: Table) -> None:
-        self.hostnames = tuple(dict.fromkeys(name.lower().removesuffix(".") for name in body.texts("Hostnames")))
-        checked_host(VirtualHost((), self.entry.name, self.hostnames or ("*",)))
-        self.parents = tuple((one.text("Name"), one.text("SectionName")) for one in body.tables("Parents"))
-        for number, rule in enumerate(body.tables("Rules")):
+    def _compile(self, body: HttpRouteEntry | TcpRouteEntry) -> None:
+        if isinstance(body, HttpRouteEntry):
+            self.hostnames = tuple(dict.fromkeys(name.lower().removesuffix(".") for name in body.hostnames))
+            checked_host(VirtualHost((), self.entry.name, self.hostnames or ("*",)))
+        self.parents = tuple((one.checked().name, one.section_name) for one in body.parents)
+        for number, rule in enumerate(body.rules if isinstance(body, HttpRouteEntry) else ()):
             self._add_rule(rule, f"{self.entry.name}.{number}")
-        for service in body.tables("Services"):
+        for service in body.services if isinstance(body, TcpRouteEntry) else ():
             backend = self._usable(service)
             target = INVALID_BACKEND if backend is None else backend.targets[0]
             self.tcp_rule = TcpRule((WeightedTarget(target),), self.entry.name)
 
-    def _add_rule(self, rule: Table, name: str) -> None:
+    def _add_rule(self, rule: HttpRule, name: str) -> None:
         destinations: list[Destination] = []
         jwt: Requirement = ()
         try:
-            jwt = _requirement(rule)
-            destinations = [self._destination(rule, service) for service in rule.tables("Services")]
+            jwt = _requirement(rule.checked(deep=False))
+            destinations = [self._destination(rule, service) for service in rule.services]
         except ConfigError as error:
             self.problems.append(str(error))
         for number, match in enumerate(self._matches(rule)):
@@ -93,23 +104,23 @@ class Route:
                 (self.chain_problems if has_chains else self.problems).append(f"{rule.where}: {error}")
             self.matched.append(Matched(label, match, rules or (Rule(UNAVAILABLE, label, (match,)),), jwt))
 
-    def _matches(self, rule: Table) -> Iterator[RouteMatch]:
-        for given in rule.tables("Matches") or (Table(None, rule.where),):
+    def _matches(self, rule: HttpRule) -> Iterator[RouteMatch]:
+        for given in rule.matches or (RuleMatch.missing(),):
             try:
-                match = _match(given)
+                match = _match(given.checked())
                 _checked((Rule(UNAVAILABLE, matches=(match,)),))
             except ConfigError as error:
                 self.problems.append(f"{given.where}: {error}")
             else:
                 yield match
 
-    def _destination(self, rule: Table, service: Table) -> Destination:
+    def _destination(self, rule: HttpRule, service: HttpService) -> Destination:
         backend = self._usable(service)
         rules = (Rule(UNAVAILABLE),) if backend is None else backend.rules
-        return Destination(service.text("Name"), service.integer("Weight") or 1, _filters(rule, service), rules)
+        return Destination(service.name, service.weight or 1, _filters(rule, service), rules)
 
-    def _usable(self, service: Table) -> Backend | None:
-        name = service.text("Name")
+    def _usable(self, service: HttpService | TcpService) -> Backend | None:
+        name = service.checked(deep=False).name
         if not name or name == "*":
             raise ConfigError(f"{service.where}.Name must be the name of one service")
         backend = self.backends[name] = self._backend_of(name)
@@ -118,7 +129,7 @@ class Route:
         except ConfigError as error:
             self.chain_problems.append(str(error))
             return None
-        self.limits.append((backend, service.table("Limits")))
+        self.limits.append((backend, service.limits))
         return backend
 
 
@@ -126,46 +137,46 @@ def _checked(rules: tuple[Rule, ...]) -> tuple[Rule, ...]:
     return checked_host(VirtualHost(rules)).rules
 
 
-def _requirement(rule: Table) -> Requirement:
+def _requirement(rule: HttpRule) -> Requirement:
     """Return the JWT requirement of a rule, which its services may replace if they agree."""
-    own = requirement_in(rule.table("Filters"))
-    found = {requirement_in(service.table("Filters")) or own for service in rule.tables("Services")} or {own}
+    own = requirement_of(rule.filters)
+    found = {requirement_of(service.filters) or own for service in rule.services} or {own}
     if len(found) > 1:
         raise ConfigError(f"{rule.where}: the services of one rule cannot have different JWT filters")
     return found.pop()
 
 
-def _filters(rule: Table, service: Table) -> Filters:
+def _filters(rule: HttpRule, service: HttpService) -> Filters:
     """Return the filters for a service. Its header edits follow the rule's, and its other filters replace them."""
-    general, own = rule.table("Filters"), service.table("Filters")
-    responses = rule.table("ResponseFilters"), service.table("ResponseFilters")
-    inherited, given = timeouts(general.table("TimeoutFilter")), timeouts(own.table("TimeoutFilter"))
+    general, own = rule.filters, service.filters
+    responses = rule.response_filters.checked(), service.response_filters.checked()
+    inherited, given = timeouts_of(general.timeout_filter), timeouts_of(own.timeout_filter)
     return Filters(
-        own.table("URLRewrite").text("Path") or general.table("URLRewrite").text("Path") or None,
+        own.url_rewrite.path or general.url_rewrite.path or None,
         inherited if given == Timeouts() else given,
-        retry_policy(own.table("RetryFilter")) or retry_policy(general.table("RetryFilter")),
-        combined_edits(*(header_edits(one) for level in (general, own) for one in level.tables("Headers"))),
-        combined_edits(*(header_edits(one) for level in responses for one in level.tables("Headers"))),
+        retry_policy_of(own.retry_filter) or retry_policy_of(general.retry_filter),
+        combined_edits(*(header_edits_of(one) for level in (general, own) for one in level.headers)),
+        combined_edits(*(header_edits_of(one) for level in responses for one in level.headers)),
     )
 
 
-def _match(given: Table) -> RouteMatch:
-    path = given.table("Path")
-    if path.text("Match") and path.text("Match") not in _PATH_KINDS:
-        raise ConfigError(f"Path.Match {path.text('Match')!r} is not exact, prefix or regex")
+def _match(given: RuleMatch) -> RouteMatch:
+    path = given.path
+    if path.match and path.match not in _PATH_KINDS:
+        raise ConfigError(f"Path.Match {path.match!r} is not exact, prefix or regex")
     return RouteMatch(
-        PathMatch(_PATH_KINDS[path.text("Match")], path.text("Value")) if path.text("Match") else _EVERY_PATH,
-        tuple(NamedMatch(name.lower(), match) for name, match in _conditions(given.tables("Headers"))),
-        tuple(NamedMatch(name, match) for name, match in _conditions(given.tables("Query"))),
-        (given.text("Method").upper(),) if given.text("Method") else (),
+        PathMatch(_PATH_KINDS[path.match], path.value) if path.match else _EVERY_PATH,
+        tuple(NamedMatch(name.lower(), match) for name, match in _conditions(given.headers)),
+        tuple(NamedMatch(name, match) for name, match in _conditions(given.query)),
+        (given.method.upper(),) if given.method else (),
     )
 
 
-def _conditions(given: Iterable[Table]) -> Iterator[tuple[str, StringMatch]]:
+def _conditions(given: Iterable[NamedComparison]) -> Iterator[tuple[str, StringMatch]]:
     for one in given:
-        name, kind, invert = one.text("Name"), _STRING_KINDS.get(one.text("Match")), one.flag("Invert")
+        name, kind, invert = one.name, _STRING_KINDS.get(one.match), isinstance(one, HeaderComparison) and one.invert
         if kind is None or name.startswith(":claim"):
             raise ConfigError(f"the condition on {name!r} is not supported")
-        yield name, StringMatch(kind, "" if kind == "present" else one.text("Value"), invert=invert)
+        yield name, StringMatch(kind, "" if kind == "present" else one.value, invert=invert)
         if invert and kind != "present":  # as in a service-router, the header must still be there
             yield name, StringMatch("present")

@@ -16,9 +16,17 @@ from mesh.names import fold
 from mesh.traffic.credentials import CredentialKind, CredentialRef
 from mesh.traffic.edge import TlsOptions, TlsVersion
 from mesh.traffic.effective import Entries
+from mesh.traffic.entries.defaults import PassiveHealthCheck
+from mesh.traffic.entries.gateways import (
+    ApiListenerTls,
+    GatewayTlsSettings,
+    IngressService,
+    IngressServiceTls,
+    ServiceLimits,
+)
 from mesh.traffic.fields import Table
 from mesh.traffic.neutral import TargetPolicy, target_names
-from mesh.traffic.resolver import passive_health_check
+from mesh.traffic.resolver import outlier_detection_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.validation import InvalidRoute, check_routes
 
@@ -51,19 +59,20 @@ def checked_host(host: VirtualHost) -> VirtualHost:
     return host
 
 
-def tls_options(*levels: Table) -> TlsOptions:
+def tls_options_of(*levels: GatewayTlsSettings | ApiListenerTls) -> TlsOptions:
     """Return the TLS parameters of a listener. Each is from the first of these `TLS` objects that sets it."""
 
-    def version(field: str) -> TlsVersion | None:
-        given = (level.text(field) or level.text(f"TLS{field}") for level in levels)
+    def version(given: Iterable[str]) -> TlsVersion | None:
         return _VERSIONS.get(next(filter(None, given), ""))
 
     standard = TlsOptions()
-    highest = version("MaxVersion") or standard.max_version
-    lowest = version("MinVersion") or min(standard.min_version, highest)
+    highest = version(level.max_version for level in levels) or standard.max_version
+    lowest = version(level.min_version for level in levels) or min(standard.min_version, highest)
     if lowest > highest:
-        raise ConfigError(f"{levels[0].where}: the minimum version {lowest} is above the maximum version {highest}")
-    suites = next(filter(None, (level.texts("CipherSuites") for level in levels)), ())
+        raise ConfigError(
+            f"{next(filter(None, levels)).where}: the minimum version {lowest} is above the maximum version {highest}"
+        )
+    suites = next(filter(None, (level.cipher_suites for level in levels)), ())
     return TlsOptions(lowest, highest, tuple(map(_openssl_name, suites)))
 
 
@@ -74,9 +83,11 @@ def _openssl_name(suite: str) -> str:
     return _OPENSSL_CIPHERS[cipher] if exchange == "RSA" else f"{exchange.replace('_', '-')}-{_OPENSSL_CIPHERS[cipher]}"
 
 
-def sds_certificate(tls: Table, entries: Entries) -> tuple[CredentialRef, ...]:
+def sds_certificate_of(
+    tls: GatewayTlsSettings | ApiListenerTls | IngressServiceTls, entries: Entries
+) -> tuple[CredentialRef, ...]:
     """Return the certificate entry that `SDS.CertResource` names, if that is set. Mesh queries no SDS server."""
-    name = tls.table("SDS").text("CertResource")
+    name = tls.checked().sds.cert_resource
     if not name:
         return ()
     kind = next((kind for kind in CERTIFICATE_KINDS if (kind, fold(name)) in entries), CERTIFICATE_KINDS[0])
@@ -91,18 +102,15 @@ def unusable_certificates(
     return [unmet("ResolvedRefs", "InvalidCertificateRef", one.message, listener) for one in problems if one]
 
 
-def target_policies(backend: Backend, *levels: Table) -> dict[str, TargetPolicy]:
+def limited_policies(backend: Backend, *levels: ServiceLimits | IngressService) -> dict[str, TargetPolicy]:
     """Return the policies of a backend's targets, with each limit from the first of these objects that sets it."""
-
-    def limit(field: str) -> int:
-        return next(filter(None, (level.integer(field) for level in levels)), 0)
-
-    connections, pending, requests = map(limit, ("MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"))
-    checks = [level.table("PassiveHealthCheck") for level in levels if "PassiveHealthCheck" in level]
+    given = ((one.checked().max_connections, one.max_pending_requests, one.max_concurrent_requests) for one in levels)
+    connections, pending, requests = (next(filter(None, limit), 0) for limit in zip((0, 0, 0), *given, strict=True))
+    checks = [level.passive_health_check for level in levels if level.passive_health_check]
     if not (connections or pending or requests or checks):
         return dict(backend.policies)
-    fields = {name: value for check in reversed(checks) for name, value in check.plain().items()}
-    outlier = passive_health_check(Table(fields, checks[0].where)) if checks else None
+    fields = {name: value for check in reversed(checks) for name, value in (check.json or {}).items()}
+    outlier = outlier_detection_of(PassiveHealthCheck.decode(Table(fields, checks[0].where))) if checks else None
 
     def overridden(policy: TargetPolicy) -> TargetPolicy:
         limits = replace(

@@ -9,10 +9,10 @@ from mesh.gateways.consul.api_gateway import ApiGateway
 from mesh.gateways.consul.backends import Backend
 from mesh.gateways.consul.ingress import IngressGateway
 from mesh.gateways.consul.routes import Route
-from mesh.gateways.consul.settings import target_policies
+from mesh.gateways.consul.settings import limited_policies
 from mesh.model.config_entry import ConfigEntry
 from mesh.traffic.effective import forward_all
-from mesh.traffic.fields import lenient_body
+from mesh.traffic.entries.gateways import TerminatingEntry
 from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, INGRESS, TCP_ROUTE, TERMINATING
 
 
@@ -22,16 +22,16 @@ def gateway_entry_problems(entry: ConfigEntry) -> Iterator[str]:
         route = Route(entry, _plain_service)
         yield from route.problems
         for backend, limits in route.limits:
-            target_policies(backend, limits)
+            limited_policies(backend, limits)
     elif entry.kind == API_GATEWAY:
         gateway = ApiGateway(entry, {})
         yield from (one.message for one in gateway.problems)
-        target_policies(_plain_service(entry.name), gateway.defaults)
+        limited_policies(_plain_service(entry.name), gateway.defaults)
     elif entry.kind == INGRESS:
         _gateway, status = IngressGateway(entry, EffectiveConfig(), _plain_service, ()).compile()
         yield from (one.message for one in status.conditions if one.reason in ("InvalidListener", "InvalidService"))
     elif entry.kind == TERMINATING:
-        listed = (text for one in lenient_body(entry).tables("Services") for text in one.texts("AllowedAddresses"))
+        listed = (text for one in TerminatingEntry.of(entry).services for text in one.allowed_addresses)
         for text in (text for text in listed if allowed_address(text) is None):
             yield f"AllowedAddresses: {text!r} is not a network, an IP address or a host name, with an optional :PORT"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from agent.definitions.config_entry import checked_config_entry, config_entry, entry_schema
-from agent.definitions.entry_shapes import KIND_FIELDS
+from agent.definitions.entry_shapes import KIND_CLASSES
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Refused
 
@@ -82,7 +82,7 @@ def test_the_opaque_part_is_kept_as_it_is():
 
 def test_the_description_of_the_api_has_every_kind():
     kinds = {one["title"]: one for one in entry_schema()["oneOf"]}
-    assert set(kinds) == set(KIND_FIELDS)
+    assert set(kinds) == set(KIND_CLASSES)
     match = kinds["service-router"]["properties"]["Routes"]["items"]["properties"]["Match"]["properties"]["HTTP"]
     assert match["properties"]["PathExact"] == {"type": "string"}
     assert not match["additionalProperties"]
