@@ -13,6 +13,7 @@ from typing import NamedTuple, Union
 
 from mesh.traffic.entries import defaults, gateways, routing, security
 from mesh.traffic.entries.schema import LEAVES, Field, Settings, fields_of
+from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTrafficEntry
 
 Shape = Union[str, "Named", "Always", "Kept", Mapping[str, "Shape"], list[Mapping[str, "Shape"]]]
 Object = Mapping[str, Shape]
@@ -55,7 +56,7 @@ KIND_CLASSES: Mapping[str, type[Settings]] = {
     "file-system-certificate": gateways.FileCertificate,
     "jwt-provider": security.JwtProvider,
     "rate-limit": defaults.RateLimitEntry,
-    "service-traffic": routing.ServiceTrafficEntry,
+    SERVICE_TRAFFIC: ServiceTrafficEntry,
 }
 
 

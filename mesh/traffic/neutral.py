@@ -13,16 +13,22 @@ Targets are `service` or `subset.service`, with subsets from service-resolver en
 replace the service's router and splitter.
 """
 
+from typing import Annotated
+
 import msgspec
 
 from mesh.errors import ConfigError
 from mesh.model.config_entry import ConfigEntry
-from mesh.traffic.entries.routing import ServiceTrafficEntry
+from mesh.traffic.entries.schema import Settings
 from mesh.traffic.fields import LenientTable
 from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection, PoolPolicy, Probation, RetryBudget, RetryPolicy
 from mesh.traffic.route import Forward, RouteTable
 
 SERVICE_TRAFFIC = "service-traffic"
+
+
+class ServiceTrafficEntry(Settings, frozen=True):
+    traffic: Annotated[object, "The traffic policy, as described in the resource reference"]
 
 
 class TargetPolicy(msgspec.Struct, frozen=True):

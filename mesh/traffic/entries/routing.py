@@ -184,7 +184,3 @@ class ServiceResolver(Settings, frozen=True):
     request_timeout_s: Annotated[Timeout, "The timeout of a request"]
     prioritize_by_locality: Annotated[LocalityPriority, "Consul Enterprise's locality-aware routing setting"]
     load_balancer: Annotated[LoadBalancer, "The load balancing settings"]
-
-
-class ServiceTrafficEntry(Settings, frozen=True):
-    traffic: Annotated[object, "The traffic policy, as described in the resource reference"]
