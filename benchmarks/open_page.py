@@ -19,8 +19,7 @@ import trio
 from agent.api.observability.signals import SignalsApi
 from agent.http.params import Params
 from agent.http.request import ApiRequest
-from agent.rpc.calls import decode_result, encode_result
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered
+from agent.rpc.calls import EdgesGatherCall, EdgesGathered, decode_result, encode_result
 from agent.state.backends.edge_board import SIGNALS_S
 from agent.system.runtime import Runtime
 from mesh.model.change import Journal

@@ -17,7 +17,7 @@ from agent.analysis.remote_calls import RemoteCalls
 from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import LocalResponse, OutboundSidecar, RouteChoice, Share, SkippedRule, header_values
 from agent.net.addresses import LOOPBACK
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler

@@ -78,14 +78,15 @@ from agent.http.request import ApiRequest, Reply, Route
 from agent.rpc.calls import (
     AgentTlsCall,
     ConfigureCaCall,
+    EdgesGatherCall,
+    EdgesGathered,
     OperatorCall,
     PlacesCall,
+    RemoveDatacenterCall,
+    ServerDiagnostics,
     StatusCall,
     UsageGatherCall,
 )
-from agent.rpc.diagnostics_calls import ServerDiagnostics
-from agent.rpc.import_calls import RemoveDatacenterCall
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered
 from agent.state.backends.asking import Datacenter
 from agent.state.read_cache import ReadCache
 from agent.state.request_limits import Operation, RequestLimits

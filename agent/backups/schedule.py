@@ -15,7 +15,7 @@ from agent.backups.archives import Captured
 from agent.backups.folder import BackupFile, BackupFolder
 from agent.config.values import BackupSchedule
 from agent.raft.leadership import Leadership
-from agent.rpc.diagnostics_calls import BackupStatus
+from agent.rpc.calls import BackupStatus
 from agent.telemetry import Metrics
 from mesh.errors import NoLeader, NotLeader
 

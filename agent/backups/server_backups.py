@@ -9,7 +9,7 @@ from agent.backups.schedule import ScheduledBackups
 from agent.config import AgentConfig
 from agent.raft.driver import RaftDriver
 from agent.raft.leadership import Leadership
-from agent.rpc.diagnostics_calls import BackupStatus
+from agent.rpc.calls import BackupStatus
 from agent.system.runtime import Runtime
 from agent.telemetry import Metrics
 from mesh.state.snapshot import capture

@@ -9,8 +9,7 @@ from agent.backups.server_backups import ServerBackups
 from agent.gossip.servers import ServerList, ServerMember
 from agent.raft.leadership import Leadership
 from agent.rpc import RpcPool
-from agent.rpc.calls import CALLS, decode_result
-from agent.rpc.diagnostics_calls import DiagnosticsCall, ServerDiagnostics
+from agent.rpc.calls import CALLS, DiagnosticsCall, ServerDiagnostics, decode_result
 from agent.state.overload import OverloadProtection
 from mesh.errors import MeshError
 

@@ -14,9 +14,7 @@ import trio
 from agent.ca.node_names import is_revoked
 from agent.gossip.driver import GossipDriver
 from agent.gossip.servers import PIN_TAG, VERSION_TAG, ServerList
-from agent.rpc.diagnostics_calls import DiagnosticsCall
-from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
-from agent.rpc.traffic_calls import EdgesGatherCall
+from agent.rpc.calls import ClusterProxies, DiagnosticsCall, EdgesGatherCall, ProxyStatusCall
 from agent.state.backends.server import ServerBackend
 from agent.state.guard import Guard
 from agent.system.turn import Turn

@@ -9,10 +9,9 @@ from agent.config import AgentConfig
 from agent.raft.driver import RaftDriver
 from agent.raft.leadership import Leadership
 from agent.rpc.caller import Caller
-from agent.rpc.calls import Principal, ReadCall
+from agent.rpc.calls import Principal, ReadCall, ReadIndexCall
 from agent.rpc.port_tls import PortTls
 from agent.rpc.roles import require_role
-from agent.rpc.subscription_calls import ReadIndexCall
 from agent.state.backends.server import ServerBackend
 from agent.state.guard import Guard
 from agent.subscriptions.freshness import Freshness, stale_after_s

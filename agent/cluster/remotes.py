@@ -8,7 +8,7 @@ from agent.federation.demand import ImportDemand
 from agent.federation.importer import Importer
 from agent.federation.link import Federation
 from agent.leader.duties import LeaderDuties
-from agent.rpc.import_calls import WantImportsCall
+from agent.rpc.calls import WantImportsCall
 from agent.state.backends.remote_servers import RemoteServers
 from agent.state.backends.server import ServerBackend
 from agent.state.backends.writes import LocalWrites

@@ -10,7 +10,7 @@ from agent.leader.replication.control import ReplicationControl
 from agent.leader.replication.feed import EntryFeed
 from agent.leader.replication.follower import EntryFollower
 from agent.leader.token_copies import TokenCopies
-from agent.rpc.replication_calls import EntryBatchCall, ReplicationCall
+from agent.rpc.calls import EntryBatchCall, ReplicationCall
 from agent.state.backends.reads import LocalReads
 from agent.state.backends.server import ServerBackend
 from agent.state.backends.writes import LocalWrites

@@ -51,27 +51,29 @@ from agent.raft.leadership import Leadership
 from agent.raft.store import RaftStore
 from agent.raft.transport import RaftTransport
 from agent.rpc import RpcServer
-from agent.rpc.ca_calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.rpc.caller import Caller
 from agent.rpc.calls import (
     AgentTlsCall,
     ArchiveCall,
     BootstrapCall,
     ConfigureCaCall,
+    DiagnosticsCall,
+    ImportIntermediateCall,
     JoinCall,
     JournalCall,
     MeetCall,
     OperatorCall,
+    PrivateKeyCall,
+    ProxyStatusCall,
+    RemoveDatacenterCall,
     RenewSessionCall,
+    RetireRootsCall,
     ServerSettings,
     ServerSettingsCall,
+    SigningRequestCall,
     SignLeafCall,
     TrustCall,
 )
-from agent.rpc.credential_calls import PrivateKeyCall
-from agent.rpc.diagnostics_calls import DiagnosticsCall
-from agent.rpc.import_calls import RemoveDatacenterCall
-from agent.rpc.proxy_status_calls import ProxyStatusCall
 from agent.state.backends.formats import ClusterFormats
 from agent.state.backends.leader_calls import LeaderCalls
 from agent.state.backends.pools import Pools

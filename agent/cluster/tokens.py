@@ -18,13 +18,14 @@ from agent.rpc.calls import (
     AclCopyCall,
     AclNewsCall,
     ApplyCall,
+    DeleteGatewayTokenCall,
     FirstTokenCall,
+    GatewayTokenCall,
     LoginCall,
     LogoutCall,
     ResolvedToken,
     ResolveTokenCall,
 )
-from agent.rpc.credential_calls import DeleteGatewayTokenCall, GatewayTokenCall
 from agent.state.backends.reads import LocalReads
 from agent.state.backends.server import ServerBackend
 from agent.state.backends.writes import LocalWrites

@@ -4,7 +4,7 @@ from functools import partial
 
 import trio
 
-from agent.rpc.credential_calls import PrivateKeyCall
+from agent.rpc.calls import PrivateKeyCall
 from agent.state.guard import Guard
 from mesh.acl.agents import ANY_NODE
 from mesh.effective.compiler import ConfigCompiler

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import trio
 
 from agent.credentials.files import CertificateFiles
-from agent.rpc.credential_calls import PrivateKeyCall
+from agent.rpc.calls import PrivateKeyCall
 from agent.state.backends.asking import Datacenter
 from agent.state.follow import follow
 from agent.system.backoff import Backoff

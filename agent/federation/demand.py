@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from agent.rpc.import_calls import WantImportsCall
+from agent.rpc.calls import WantImportsCall
 from mesh.errors import MeshError
 from mesh.model.remotes import Origin
 from mesh.state.watch import WatchRegistry, imported_key

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 import trio
 
 from agent.federation.link import Federation, Link
-from agent.rpc.import_calls import WantImportsCall
+from agent.rpc.calls import WantImportsCall
 from mesh.errors import MeshError, NoLeader
 from mesh.federation import IMPORTS_FORMAT
 from mesh.model.command import RemoteClusterDelete

@@ -4,7 +4,7 @@ import logging
 
 from agent.ca.agent_authority import AgentAuthority
 from agent.federation.importer import Importer
-from agent.rpc.import_calls import RemoveDatacenterCall
+from agent.rpc.calls import RemoveDatacenterCall
 from agent.state.backends.pools import Pools
 from agent.state.backends.remote_servers import RemoteServers
 from mesh.errors import Refused

@@ -8,7 +8,7 @@ from typing import Final
 
 import trio
 
-from agent.rpc.credential_calls import DeleteGatewayTokenCall, GatewayTokenCall
+from agent.rpc.calls import DeleteGatewayTokenCall, GatewayTokenCall
 from agent.services.local_state import LocalState
 from agent.state.backends.asking import Datacenter
 from agent.state.open_requests import OpenRequests

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.rpc.credential_calls import DeleteGatewayTokenCall, GatewayTokenCall
+from agent.rpc.calls import DeleteGatewayTokenCall, GatewayTokenCall
 from mesh.acl.agents import ANY_NODE
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.errors import LimitExceeded, PermissionDenied, Refused, UnknownToken

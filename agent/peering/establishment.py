@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from agent.peering.connection import HANDSHAKE_S, Connection, dial, within
 from agent.peering.context import Context
+from agent.rpc.calls import EstablishCall
 from agent.rpc.frames import close_quietly
-from agent.rpc.peering_calls import EstablishCall
 from mesh.ca.authority import trust_domain
 from mesh.errors import MeshError, NotLeader, ProtocolError, Refused, Unreachable
 from mesh.model.command import PeeringDelete, PeeringSet

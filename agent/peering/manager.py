@@ -15,7 +15,7 @@ from agent.peering.context import Context
 from agent.peering.peer import Peer
 from agent.peering.port import PeeringPort
 from agent.peering.stream import CLOSING_S
-from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
+from agent.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
 from agent.state.backends.server import ServerBackend
 from agent.state.watches import Watches
 from agent.telemetry import Metrics

@@ -1,37 +1,116 @@
 """The RPC requests that agents send to servers, and their responses.
 
 Each request subclasses `Call` or `LeaderCall`, with its response type as the type argument. To add one, define it here
-or in one of `call_modules`, and register its handler with `agent.state.backends.server.ServerBackend`.
+and register its handler with `agent.state.backends.server.ServerBackend`.
 """
 
 import functools
 import operator
-from typing import ClassVar, cast, get_args
+from contextvars import ContextVar
+from typing import ClassVar, Final, Generic, Literal, Self, cast, get_args
 
 import msgspec
+from msgspec.structs import replace
 
-from agent.rpc import call_modules as _call_modules  # noqa: F401 - adds their calls to CALLS
-from agent.rpc.call import OWN as OWN
-from agent.rpc.call import Call as Call
-from agent.rpc.call import LeaderCall as LeaderCall
-from agent.rpc.call import Principal as Principal
-from agent.rpc.read_answer import Part
-from agent.rpc.read_answer import ReadAnswer as ReadAnswer
 from mesh.acl.usage import Note
+from mesh.authz.observed import ObservedListener
 from mesh.coordinate import Coordinate
 from mesh.errors import ProtocolError
 from mesh.gossip.internal_queries import KeyAction
-from mesh.model.acl import AclKey, AclNews, AclSource, AclToken, Default, Rule
+from mesh.model.acl import AclKey, AclNews, AclSource, AclToken, Default, GatewayScope, Rule
 from mesh.model.agent_tls import AgentRole, AgentTrust
 from mesh.model.ca import CaConfig, IssuedLeaf
 from mesh.model.change import Journal
 from mesh.model.command import Command, CommandResult
+from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import IntentionAction
-from mesh.model.query import AnswerT, Query, ReadOptions
+from mesh.model.query import Answer, AnswerT, AnswerT_co, Asks, Query, ReadMeta, ReadOptions, answer_codec
+from mesh.model.replication import Batch, Cursor, HiddenRestriction, Override, PlannedChange, ReplicationMode
 from mesh.model.session import Session
+from mesh.proxy.sync_status import NodeProxies, ProxySync
+from mesh.proxy.tap import TapAsked, Tapped
+from mesh.proxy.target_report import TargetReport
+from mesh.signals.report import Signals, SignalsAsked
+from mesh.traffic.credentials import CredentialRef
 from mesh.wire import Codec, encode
 
 RPC_TIMEOUT_S = 60.0  # Consul's limits.rpc_client_timeout
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The HTTP request behind a read: the agent that received it, the client's address, and the route.
+
+    Servers use it to tell an agent's callers apart for overload protection. It grants no permission.
+    """
+
+    node: str = ""
+    address: str = ""
+    request: str = ""
+
+
+ORIGIN: Final[ContextVar[Origin | msgspec.UnsetType]] = ContextVar("origin", default=msgspec.UNSET)
+"""The HTTP request that the current task serves, if any."""
+
+
+class Principal(msgspec.Struct, frozen=True):
+    """The principal on whose behalf an agent makes an RPC call.
+
+    - `token` is the caller's ACL token secret, or "" for an anonymous caller. It is None if the agent acts for itself,
+      as agents of version 0.1.0 always do.
+    - `agent` is filled in by the receiving server when `token` is None. It is the calling agent's node name, or "" if
+      the caller is a server.
+    - `prepared` is the ID of a prepared query whose stored token authorizes the results.
+    - `origin` is set on reads that an agent makes for an HTTP request. Older agents omit it.
+    """
+
+    token: str | None = None
+    agent: str = ""
+    prepared: str = ""
+    origin: Origin | msgspec.UnsetType = msgspec.UNSET
+
+    def __repr__(self) -> str:  # omits the secret
+        return f"Principal(has_token={bool(self.token)}, agent={self.agent!r}, prepared={self.prepared!r})"
+
+
+OWN: Final = Principal()
+"""The principal of a server that acts for itself."""
+
+
+class Call(msgspec.Struct, Generic[AnswerT_co], frozen=True, kw_only=True):
+    """The base class of RPC requests. Any server can handle a plain Call. The type argument is the response's type."""
+
+    repeatable: ClassVar[bool] = True  # safe to retry if the response was lost
+    wait_s: ClassVar[float] = 0.0  # how long the server may hold the call open
+
+    speaker: Principal | msgspec.UnsetType = msgspec.UNSET  # UNSET means OWN; the first release omits the field
+
+    def said_by(self, speaker: Principal) -> Self:
+        """Return a copy of the call with `speaker` as its principal."""
+        return replace(self, speaker=msgspec.UNSET if speaker == OWN else speaker)
+
+    @property
+    def asker(self) -> Principal:
+        """The principal on whose behalf the call is made. If the call names none, the sending agent acts for itself."""
+        return OWN if isinstance(self.speaker, msgspec.UnsetType) else self.speaker
+
+
+class LeaderCall(Call[AnswerT_co], frozen=True, kw_only=True):
+    """The base class of RPC requests that the Raft leader handles.
+
+    A server sets the `forwarded` field when it forwards the request to the leader, so that it is not forwarded again.
+    """
+
+    held: ClassVar[bool] = True  # wait while there is no leader; if False, the caller retries
+
+    forwarded: bool = False
+
+    @property
+    def suits_any_server(self) -> bool:
+        """True if any server may handle this request, although requests of its type normally go to the leader."""
+        return False
+
+
+# ---- writes and reads
 
 
 class ApplyCall(LeaderCall[CommandResult], frozen=True, tag="apply"):
@@ -42,12 +121,59 @@ class ApplyCall(LeaderCall[CommandResult], frozen=True, tag="apply"):
     command: Command
 
 
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """A position in a list that a server holds. Without `result_id`, it stands for the start of a new result.
+
+    The ID is a random secret, which a server reveals only to callers that were authorized for exactly these rows.
+    """
+
+    result_id: bytes = b""
+    start: int = 0
+
+
+class ReadAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The response to a ReadCall. `value` is the query's result, in bytes because its type depends on the query.
+
+    For a list that is sent in parts, `value` holds the rows from position `start`, and `rest` names the next part.
+    """
+
+    value: bytes
+    meta: ReadMeta
+    start: int = 0
+    rest: Part | None = None
+
+
 class ReadCall(LeaderCall[ReadAnswer], frozen=True, tag="read"):
     """A request to run a read query on the replicated state. `options` holds the consistency and blocking settings."""
 
     query: Query
     options: ReadOptions
     part: Part | None = None  # None if the caller needs the whole result in one response
+
+
+class ReadIndexCall(LeaderCall[int], frozen=True, tag="read_index"):
+    """A request for a log index that includes every write committed so far."""
+
+    held: ClassVar[bool] = False
+
+
+class JournalCall(LeaderCall[Journal], frozen=True, tag="journal"):
+    """A request for a server's list of recent state changes. If `of_leader` is true, only the leader may respond."""
+
+    of_leader: bool = False
+
+    @property
+    def suits_any_server(self) -> bool:
+        return not self.of_leader
+
+
+class RenewSessionCall(LeaderCall[Session | None], frozen=True, tag="renew_session"):
+    """A request to reset a session's TTL."""
+
+    session_id: str
+
+
+# ---- the service CA, and the credentials of proxies
 
 
 class SignLeafCall(LeaderCall[IssuedLeaf], frozen=True, tag="sign_leaf", omit_defaults=True):
@@ -65,10 +191,67 @@ class ConfigureCaCall(LeaderCall[None], frozen=True, tag="configure_ca"):
     config: CaConfig
 
 
-class RenewSessionCall(LeaderCall[Session | None], frozen=True, tag="renew_session"):
-    """A request to reset a session's TTL."""
+class SigningRequestCall(LeaderCall[str], frozen=True, tag="ca_request"):
+    """A request for a new CA key and its CSR. With `replaces`, it may discard the key of a pending request."""
 
-    session_id: str
+    repeatable: ClassVar[bool] = False
+
+    subject: str = ""
+    replaces: bool = False
+
+
+class ImportIntermediateCall(LeaderCall[dict[str, str]], frozen=True, tag="ca_import"):
+    """A request to sign under the certificate chain for the pending key, once all proxies trust that key.
+
+    The result has the reason for each node that is not ready, and is empty once the change is made.
+    """
+
+    chain_pem: str
+    force: bool = False
+
+
+class RetireRootsCall(LeaderCall[dict[str, str]], frozen=True, tag="ca_retire"):
+    """A request to stop trusting the old roots, once no proxy needs them.
+
+    The result has the reason for each node that needs or still trusts them.
+    """
+
+    force: bool = False
+
+
+class PrivateKeyCall(LeaderCall[ConfigEntry], frozen=True, tag="private_key"):
+    """A request for the entry that `ref` names, with its key. Its token is the one that registered the proxy."""
+
+    ref: CredentialRef
+    node: str
+    proxy_id: str
+
+
+class GatewayTokenCall(LeaderCall[str], frozen=True, tag="gateway_token"):
+    """A request for the secret of a gateway's own ACL token. Its token is the one that registers the gateway.
+
+    `current` is the secret that the gateway has, or "".
+    """
+
+    repeatable: ClassVar[bool] = False
+
+    scope: GatewayScope
+    current: str = ""
+
+    def __repr__(self) -> str:  # omits the secret
+        return f"GatewayTokenCall({self.scope!r})"
+
+
+class DeleteGatewayTokenCall(LeaderCall[None], frozen=True, tag="delete_gateway_token"):
+    """A request to delete a gateway's own ACL token."""
+
+    secret: str
+
+    def __repr__(self) -> str:
+        return "DeleteGatewayTokenCall()"
+
+
+# ---- ACLs
 
 
 class ResolvedToken(msgspec.Struct, frozen=True):
@@ -158,6 +341,22 @@ class LogoutCall(LeaderCall[bool], frozen=True, tag="logout"):
 
     def __repr__(self) -> str:
         return "LogoutCall(...)"
+
+
+class UsageReportCall(LeaderCall[None], frozen=True, tag="usage_report"):
+    """An agent's report of the ACL permissions that tokens used while ACLs were in `warn` mode (not yet enforced)."""
+
+    held: ClassVar[bool] = False
+
+    node: str
+    notes: tuple[Note, ...]
+
+
+class UsageGatherCall(LeaderCall[tuple[Note, ...]], frozen=True, tag="usage_gather"):
+    """A request for the ACL permissions that tokens used in ACL mode `warn`, as reported by all agents."""
+
+
+# ---- servers
 
 
 class StatusAnswer(msgspec.Struct, frozen=True):
@@ -287,12 +486,63 @@ class ArchiveCall(LeaderCall[ArchivePart], frozen=True, tag="archive"):
         return self.stale
 
 
-class ElsewhereCall(Call[bytes], frozen=True, tag="elsewhere"):
-    """A request to run the encoded call `body` in a remote datacenter. One that is `forwarded` goes to no third."""
+class BackupStatus(msgspec.Struct, frozen=True):
+    """A server's backup schedule and its latest results.
 
-    datacenter: str
-    body: bytes
-    forwarded: bool = False
+    `file` is the newest backup in the directory `path`. Times are Unix times, or 0 for never. `error` is the reason
+    for the latest failure, or "" if the server has recovered since.
+    """
+
+    path: str
+    interval_s: float
+    retain: int
+    file: str = ""
+    succeeded_at_s: float = 0.0
+    failed_at_s: float = 0.0
+    error: str = ""
+
+
+class ThrottledCaller(msgspec.Struct, frozen=True):
+    """A caller whose reads of the kind `query` exceeded its share `count` times, most recently `age_s` seconds ago."""
+
+    accessor: str
+    node: str
+    address: str
+    query: str
+    count: int
+    age_s: float
+
+
+class OverloadStatus(msgspec.Struct, frozen=True):
+    """An agent's setting of `limits.overload_protection`, and the callers that it throttled recently."""
+
+    mode: str = ""
+    is_contended: bool = False
+    callers: tuple[ThrottledCaller, ...] = ()
+
+
+class ServerDiagnostics(msgspec.Struct, frozen=True):
+    """The report of one server. `error` is set, and the rest is empty, if the server could not be queried.
+
+    `streams` has the result of `SubscriptionServer.stream_ages_s` if the call asks for it. Earlier releases omit it.
+    """
+
+    node: str
+    is_leader: bool = False
+    backups: BackupStatus | None = None
+    error: str = ""
+    overload: OverloadStatus = OverloadStatus()
+    streams: dict[str, float] | None = None
+
+
+class DiagnosticsCall(Call[tuple[ServerDiagnostics, ...]], frozen=True, tag="diagnostics"):
+    """A request for the reports of all live servers, or only of the called server if `here_only` is true."""
+
+    here_only: bool = False
+    with_streams: bool = False
+
+
+# ---- gossip
 
 
 class EventCall(Call[None], frozen=True, tag="event"):
@@ -333,6 +583,9 @@ class KeyringCall(Call[tuple[KeyringReport, ...]], frozen=True, tag="keyring"):
 
     def __repr__(self) -> str:  # omits the key
         return f"KeyringCall({self.action!r})"
+
+
+# ---- TLS between agents
 
 
 class JoinAnswer(msgspec.Struct, frozen=True):
@@ -524,17 +777,15 @@ class AgentTlsCall(LeaderCall[AgentTlsReport], frozen=True, tag="agent_tls"):
     action: AgentTlsAction
 
 
-class UsageReportCall(LeaderCall[None], frozen=True, tag="usage_report"):
-    """An agent's report of the ACL permissions that tokens used while ACLs were in `warn` mode (not yet enforced)."""
-
-    held: ClassVar[bool] = False
-
-    node: str
-    notes: tuple[Note, ...]
+# ---- other datacenters
 
 
-class UsageGatherCall(LeaderCall[tuple[Note, ...]], frozen=True, tag="usage_gather"):
-    """A request for the ACL permissions that tokens used in ACL mode `warn`, as reported by all agents."""
+class ElsewhereCall(Call[bytes], frozen=True, tag="elsewhere"):
+    """A request to run the encoded call `body` in a remote datacenter. One that is `forwarded` goes to no third."""
+
+    datacenter: str
+    body: bytes
+    forwarded: bool = False
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -549,14 +800,202 @@ class PlacesCall(Call[tuple[Place, ...]], frozen=True, tag="places"):
     """A request for the network coordinates of each datacenter's servers."""
 
 
-class JournalCall(LeaderCall[Journal], frozen=True, tag="journal"):
-    """A request for a server's list of recent state changes. If `of_leader` is true, only the leader may respond."""
+class WantImportsCall(LeaderCall[None], frozen=True, tag="want_imports"):
+    """A report of the remote services that a server's agents watch, each as a datacenter and a case-folded name."""
 
-    of_leader: bool = False
+    services: tuple[tuple[str, str], ...]
 
-    @property
-    def suits_any_server(self) -> bool:
-        return not self.of_leader
+
+class RemoveDatacenterCall(LeaderCall[bool], frozen=True, tag="remove_datacenter"):
+    """An operator's request to remove another datacenter. The result is false if it was unknown."""
+
+    datacenter: str
+
+
+class EntryBatchCall(LeaderCall[Batch], frozen=True, tag="entry_batch"):
+    """A secondary's long poll for the changes after `cursor`. Without one, `digests` has those of its replicas."""
+
+    wait_s: ClassVar[float] = 2.0  # short, so that the response also serves as a heartbeat
+
+    cursor: Cursor | None = None
+    digests: tuple[bytes, ...] = ()
+
+
+class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The status of replication. `primary` is "" unless this is a secondary, and `problem` is "" while it works.
+
+    `pause` is the reason why the replication of entries or of ACLs waits for an operator.
+    """
+
+    datacenter: str
+    primary: str
+    mode: ReplicationMode
+    index: int = 0
+    lag_s: float = 0.0
+    succeeded_at_s: float = 0.0
+    problem: str = ""
+    entries: int = 0
+    intention_default: IntentionAction | None = None
+    primary_intention_default: IntentionAction | None = None
+    overrides: tuple[Override, ...] = ()
+    hidden: tuple[HiddenRestriction, ...] = ()
+    changes: tuple[PlannedChange, ...] = ()
+    pause: str = ""
+    acl_changes: tuple[PlannedChange, ...] = ()
+
+
+ReplicationAction = Literal["brief", "status", "preview", "enable", "disable", "preview-resume", "resume"]
+
+
+class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, tag="replication"):
+    """An operator's request. `brief` reports only the primary and the mode, and `preview` what `enable` would do."""
+
+    action: ReplicationAction
+    drops_identical: bool = False  # `enable` also deletes the overrides that equal the primary's entries
+
+
+# ---- cluster peering, which the leader handles because it holds the streams
+
+
+class GenerateTokenCall(LeaderCall[str], frozen=True, tag="peering_token"):
+    """A request for a peering token."""
+
+    repeatable: ClassVar[bool] = False
+
+    name: str
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+    external_addresses: tuple[str, ...] = ()
+
+
+class EstablishCall(LeaderCall[None], frozen=True, tag="peering_establish"):
+    """A request to establish a peering with another cluster's token."""
+
+    repeatable: ClassVar[bool] = False
+
+    name: str
+    token: str
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+
+    def __repr__(self) -> str:  # omits the token
+        return f"EstablishCall({self.name!r})"
+
+
+class DeletePeeringCall(LeaderCall[None], frozen=True, tag="peering_delete"):
+    """A request to delete a peering, if it exists."""
+
+    name: str
+
+
+class StreamTimes(msgspec.Struct, frozen=True):
+    """The Unix times of a stream's last heartbeat and its last updates, or None if there was none."""
+
+    heartbeat_s: float | None = None
+    received_s: float | None = None
+    sent_s: float | None = None
+
+
+class StreamTimesCall(LeaderCall[dict[str, StreamTimes]], frozen=True, tag="peering_times"):
+    """A request for the times of each peering's latest stream."""
+
+    held: ClassVar[bool] = False
+
+
+# ---- traffic data and proxy status
+#
+# Each agent keeps a long poll open at the leader. When a client asks the leader for traffic data, the leader sends the
+# query as the response to those polls and merges the agents' results.
+
+
+class EdgesAsked(msgspec.Struct, frozen=True):
+    """The leader's request for an agent's traffic data, sent as the response to the agent's long poll.
+
+    `question` is the request's number. If it is 0, the leader needs nothing and the agent polls again.
+
+    By default, the leader asks for the traffic of the last `since_s` seconds. If `towards` is set to a service name, it
+    asks for the health and response statistics of that service's instances. If `signals` is set, it asks for traffic
+    metrics. If `tap` is set, it asks for individual requests that have recently finished. If `proxies` is true, it
+    asks for the sync state of the agent's proxies.
+    """
+
+    question: int
+    since_s: float
+    towards: str = ""
+    signals: SignalsAsked | None = None
+    tap: TapAsked | None = None
+    proxies: bool = False
+
+
+class EdgesPollCall(LeaderCall[EdgesAsked], frozen=True, tag="edges_poll"):
+    """An agent's long poll for the leader's next traffic query. It also carries the results of the previous query.
+
+    The field `answers` is the number of the previous query, or 0 if there was none. Depending on that query, the
+    results are in `listeners` (observed traffic), `reports` (instance health), `signals` (traffic metrics), `tapped`
+    (individual requests) or `proxies`. The module `agent.workers.edges` makes these calls.
+
+    The leader holds the poll for `hold_s` seconds, but at most `wait_s`. Earlier releases always hold it for 60 s.
+    """
+
+    repeatable: ClassVar[bool] = False
+    wait_s: ClassVar[float] = 600.0
+    held: ClassVar[bool] = False
+
+    node: str
+    answers: int = 0
+    listeners: tuple[ObservedListener, ...] = ()
+    reports: tuple[TargetReport, ...] = ()
+    signals: Signals | None = None
+    tapped: Tapped | None = None
+    hold_s: float = 60.0
+    proxies: tuple[ProxySync, ...] | None = None
+
+
+class EdgesGathered(msgspec.Struct, frozen=True):
+    """The merged traffic data of the agents that responded, and the names of those that timed out."""
+
+    listeners: tuple[ObservedListener, ...]
+    answered: tuple[str, ...]
+    missing: tuple[str, ...]
+    reports: tuple[TargetReport, ...] = ()
+    signals: Signals | None = None
+    tapped: tuple[Tapped, ...] = ()
+    proxies: tuple[NodeProxies, ...] = ()
+
+
+class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"):
+    """A request that the leader collect traffic data from all agents.
+
+    By default, it asks for the traffic of the last `since_s` seconds. If `towards` is set to a service name, it asks
+    for the health of that service's instances. If `tap` is set, it asks for recently finished requests. If `signals` is
+    set, it asks for traffic metrics, which may be a few seconds old. If `proxies` is true, it asks for the sync state
+    of all proxies.
+    """
+
+    since_s: float
+    towards: str = ""
+    signals: SignalsAsked | None = None
+    tap: TapAsked | None = None
+    proxies: bool = False
+
+
+class ClusterProxies(msgspec.Struct, frozen=True):
+    """The proxies by node, and the age in seconds of each live agent that gets no updates.
+
+    `untracked_agents` are the live agents for which that is unknown, because they or a server run an earlier release.
+    """
+
+    nodes: tuple[NodeProxies, ...]
+    stale_agents: dict[str, float]
+    is_filtered: bool = False
+    untracked_agents: tuple[str, ...] = ()
+
+
+class ProxyStatusCall(LeaderCall[ClusterProxies], frozen=True, tag="proxy_status"):
+    """A request for all proxies, or only for those that are not known to be synced."""
+
+    only_unsynced: bool = False
+
+
+# ---- encoding
 
 
 def _kinds(base: type[Call[object]]) -> dict[type[Call[object]], object]:
@@ -602,3 +1041,36 @@ def decode_result(call: Call[AnswerT], data: bytes) -> AnswerT:
     if _KINDS[type(call)] is type(None):
         data = _NOTHING  # some servers send an empty body for None
     return cast(AnswerT, _ANSWERS[type(call)].decode(data))
+
+
+_READ_ANSWERS: Final[Codec[ReadAnswer]] = Codec(ReadAnswer)
+
+
+def encode_read(
+    query: Asks[AnswerT],
+    options: ReadOptions,
+    *,
+    forwarded: bool,
+    speaker: Principal = OWN,
+    part: Part | None = None,
+) -> bytes:
+    """Return the encoded RPC request (a ReadCall) that runs `query` on behalf of the principal `speaker`.
+
+    With `part`, the server may send a long list in parts. A request for a later part never blocks.
+    """
+    if part is not None and part.result_id:
+        options = ReadOptions(0, 0.0, options.consistency, options.max_stale_s)
+    if speaker.token is not None and not speaker.origin:  # a forwarding server keeps the origin that it received
+        speaker = replace(speaker, origin=ORIGIN.get())
+    return CALLS.encode(ReadCall(cast(Query, query), options, part, forwarded=forwarded).said_by(speaker))
+
+
+def encode_answer(query: Asks[AnswerT], answer: Answer[AnswerT]) -> bytes:
+    """Encode the result of `query` as an RPC response. Raises LimitExceeded if it exceeds 64 MiB."""
+    return encode(ReadAnswer(answer_codec(query).encode(answer.value), answer.meta))
+
+
+def decode_answer(query: Asks[AnswerT], data: bytes) -> Answer[AnswerT]:
+    """Decode the RPC response `data` as the result of `query`. Raises ProtocolError if the response is invalid."""
+    outer = _READ_ANSWERS.decode(data)
+    return Answer(answer_codec(query).decode(outer.value), outer.meta)

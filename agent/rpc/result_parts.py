@@ -13,9 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from agent.rpc.call import Principal
-from agent.rpc.read_answer import Part, ReadAnswer
-from agent.rpc.reads import encode_answer
+from agent.rpc.calls import Part, Principal, ReadAnswer, encode_answer
 from agent.system.shared_work import Expiring, SharedWork
 from agent.system.slices import in_a_slice, run_sliced
 from mesh.errors import LimitExceeded, NotFound, ProtocolError

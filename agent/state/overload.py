@@ -11,9 +11,7 @@ from msgspec.structs import replace
 
 from agent.config.values import LimitMode
 from agent.logs.repeats import RepeatedLog
-from agent.rpc.call import Origin, Principal
-from agent.rpc.calls import ReadCall
-from agent.rpc.diagnostics_calls import OverloadStatus, ThrottledCaller
+from agent.rpc.calls import Origin, OverloadStatus, Principal, ReadCall, ThrottledCaller
 from agent.state.read_slots import ReadSlots
 from agent.system.loop_load import LoopLoad
 from agent.system.slices import measured

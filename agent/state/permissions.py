@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from agent.rpc.ca_calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.rpc.calls import (
     AclCopyCall,
     AclNewsCall,
@@ -14,9 +13,19 @@ from agent.rpc.calls import (
     Call,
     ConfigureCaCall,
     CreateJoinToken,
+    DeleteGatewayTokenCall,
+    DeletePeeringCall,
+    DiagnosticsCall,
+    EdgesGatherCall,
+    EdgesPollCall,
     ElsewhereCall,
+    EntryBatchCall,
+    EstablishCall,
     EventCall,
     FirstTokenCall,
+    GatewayTokenCall,
+    GenerateTokenCall,
+    ImportIntermediateCall,
     JoinCall,
     JournalCall,
     KeyringCall,
@@ -26,25 +35,26 @@ from agent.rpc.calls import (
     MeetCall,
     OperatorCall,
     PlacesCall,
+    PrivateKeyCall,
+    ProxyStatusCall,
+    ReadIndexCall,
+    RemoveDatacenterCall,
     RenewSessionCall,
+    ReplicationCall,
     RequireTls,
     ResolveTokenCall,
+    RetireRootsCall,
     ServerSettingsCall,
     ShowAgentTls,
+    SigningRequestCall,
     SignLeafCall,
     StatusCall,
+    StreamTimesCall,
     TrustCall,
     UsageGatherCall,
     UsageReportCall,
+    WantImportsCall,
 )
-from agent.rpc.credential_calls import DeleteGatewayTokenCall, GatewayTokenCall, PrivateKeyCall
-from agent.rpc.diagnostics_calls import DiagnosticsCall
-from agent.rpc.import_calls import RemoveDatacenterCall, WantImportsCall
-from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall
-from agent.rpc.proxy_status_calls import ProxyStatusCall
-from agent.rpc.replication_calls import EntryBatchCall, ReplicationCall
-from agent.rpc.subscription_calls import ReadIndexCall
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesPollCall
 from mesh.acl.agents import AgentRights
 from mesh.acl.commands import require_identity, require_session
 from mesh.acl.identities import require_namespace

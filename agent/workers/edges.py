@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.dataplane.control import Observed, ObservedReply
-from agent.rpc.traffic_calls import EdgesAsked, EdgesPollCall
+from agent.rpc.calls import EdgesAsked, EdgesPollCall
 from agent.system.backoff import Backoff
 from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker

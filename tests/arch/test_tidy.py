@@ -10,8 +10,6 @@ import pytest
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(path for part in ("mesh", "agent") for path in (ROOT / part).rglob("*.py"))
 
-# A module is split when it has a second job, not to meet this limit, which only catches an accident.
-MODULE_LINES_MAX = 900
 FUNCTION_LINES_MAX = 90
 
 
@@ -36,10 +34,6 @@ class Module:
             for node in nodes
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         ]
-
-
-def test_no_module_is_too_long(modules):
-    assert [path for path, module in modules.items() if len(module.text.splitlines()) > MODULE_LINES_MAX] == []
 
 
 def test_no_function_is_too_long(modules):

@@ -8,7 +8,7 @@ from agent.api.common.family import StateFamily
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from agent.state.backend import Backend
 from mesh.acl.rights import Access
 from mesh.acl.usage import Note

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.http.request import ApiRequest, ApiResponse, Reply, Route
-from agent.rpc.call import ORIGIN, Origin
+from agent.rpc.calls import ORIGIN, Origin
 from agent.state.overload import COSTLY_BYTES, Attempt, OverloadProtection
 from mesh.overload import FREE, Verdict
 

@@ -11,7 +11,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
 from agent.http.permission import ALL, by_servers
 from agent.http.request import Answer, ApiRequest, ApiResponse
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered
+from agent.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.errors import Refused
 from mesh.proxy.tap import TapAsked, TapFilter, TapRecord

@@ -8,7 +8,7 @@ from agent.api.common.family import filtered_header
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import by_servers
 from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
-from agent.rpc.proxy_status_calls import ClusterProxies, ProxyStatusCall
+from agent.rpc.calls import ClusterProxies, ProxyStatusCall
 from mesh.model.owners import Owner
 from mesh.proxy.sync_status import ProxySync
 

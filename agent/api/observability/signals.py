@@ -16,7 +16,7 @@ from agent.api.query_descriptions import NUMBER
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from agent.http.permission import by_handler
 from agent.http.request import ApiRequest, ApiResponse, json_response
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.acl.changes import may_see
 from mesh.acl.rights import Rights

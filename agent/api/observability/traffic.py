@@ -17,7 +17,7 @@ from agent.api.service_mesh.audit_mode import audited_services
 from agent.definitions.config_entry import config_entry
 from agent.http.permission import AGENT, ALL, Precheck, by_agent, by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from mesh.authz.dry_run import Change, JudgedEdge, Outcome, judge, replaced

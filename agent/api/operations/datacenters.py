@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from agent.api.common.endpoints import Endpoints, route
 from agent.http.permission import by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
-from agent.rpc.import_calls import RemoveDatacenterCall
+from agent.rpc.calls import RemoveDatacenterCall
 
 
 class DatacenterApi(Endpoints):

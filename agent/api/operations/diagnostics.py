@@ -7,7 +7,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
 from agent.http.permission import by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
-from agent.rpc.diagnostics_calls import BackupStatus, DiagnosticsCall, ServerDiagnostics
+from agent.rpc.calls import BackupStatus, DiagnosticsCall, ServerDiagnostics
 
 _NO_BACKUPS = BackupStatus("", 0.0, 0)
 

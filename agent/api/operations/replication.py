@@ -9,7 +9,7 @@ from agent.api.query_descriptions import FLAG
 from agent.http.permission import ALL, Need, Permission, Precheck, by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
-from agent.rpc.replication_calls import ReplicationAction, ReplicationCall, ReplicationReport
+from agent.rpc.calls import ReplicationAction, ReplicationCall, ReplicationReport
 from mesh.errors import InvalidRequest
 
 

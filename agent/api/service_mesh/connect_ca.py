@@ -11,7 +11,7 @@ from agent.api.query_descriptions import FLAG
 from agent.http.permission import ANYBODY, Precheck, by_servers
 from agent.http.request import READ, Answer, ApiRequest, ApiResponse, empty_response, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
-from agent.rpc.ca_calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
+from agent.rpc.calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.state.backend import Backend
 from agent.state.backends.asking import Datacenter
 from agent.state.read_cache import ReadCache

@@ -12,8 +12,8 @@ from agent.api.common.shapes import rfc3339
 from agent.http.permission import Precheck, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
+from agent.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
 from agent.rpc.failures import is_unknown_to_server
-from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
 from agent.state.backends.asking import Datacenter
 from mesh.errors import (
     InvalidRequest,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.leader.replication.follower import EntryFollower, in_thread
 from agent.leader.replication.follower import ResultT as ResultT
 from agent.leader.token_copies import TokenCopies
-from agent.rpc.replication_calls import ReplicationCall, ReplicationReport
+from agent.rpc.calls import ReplicationCall, ReplicationReport
 from mesh.acl.entries import may_read
 from mesh.acl.rights import Rights
 from mesh.errors import DatacenterAway, Refused

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from agent.rpc.replication_calls import EntryBatchCall
+from agent.rpc.calls import EntryBatchCall
 from agent.state.watches import Watches
 from mesh.errors import NoLeader, Refused
 from mesh.model.replication import Batch, Cursor, Primary

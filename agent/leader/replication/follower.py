@@ -11,8 +11,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.leader.replication.pause import Pause
+from agent.rpc.calls import EntryBatchCall
 from agent.rpc.failures import is_unknown_to_server
-from agent.rpc.replication_calls import EntryBatchCall
 from agent.state.watches import Watches
 from agent.system.backoff import Backoff
 from mesh.errors import DatacenterAway, MeshError, Refused, TooNew

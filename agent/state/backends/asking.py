@@ -3,8 +3,7 @@
 from abc import ABC, abstractmethod
 from typing import Protocol
 
-from agent.rpc.calls import Call, RenewSessionCall, SignLeafCall, StatusCall
-from agent.rpc.traffic_calls import EdgesAsked, EdgesPollCall
+from agent.rpc.calls import Call, EdgesAsked, EdgesPollCall, RenewSessionCall, SignLeafCall, StatusCall
 from agent.state.backend import Backend
 from mesh.model.ca import IssuedLeaf
 from mesh.model.query import AnswerT

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 import trio
 from msgspec.structs import replace
 
-from agent.rpc.traffic_calls import EdgesAsked, EdgesGatherCall, EdgesGathered, EdgesPollCall
+from agent.rpc.calls import EdgesAsked, EdgesGatherCall, EdgesGathered, EdgesPollCall
 from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.turn import Turn
 from mesh.authz.observed import ObservedListener, merged

@@ -16,10 +16,10 @@ from agent.rpc.calls import (
     ApplyCall,
     Call,
     ElsewhereCall,
+    Part,
     decode_result,
+    encode_read,
 )
-from agent.rpc.read_answer import Part
-from agent.rpc.reads import encode_read
 from agent.rpc.result_parts import ResultReceiver
 from agent.state.backends.asking import AskingBackend, Datacenter
 from agent.system.backoff import WAIT_JITTER_SHARE

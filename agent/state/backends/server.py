@@ -19,27 +19,29 @@ from agent.rpc.calls import (
     BootstrapCall,
     Call,
     ConfigureCaCall,
+    EdgesGatherCall,
+    EdgesGathered,
+    EdgesPollCall,
     ElsewhereCall,
     EventCall,
     KeyringCall,
     LeaderCall,
+    Part,
     PlacesCall,
     Principal,
+    PrivateKeyCall,
     ReadCall,
     SignLeafCall,
     StatusAnswer,
     StatusCall,
     UsageGatherCall,
     UsageReportCall,
+    WantImportsCall,
+    encode_read,
     encode_result,
 )
-from agent.rpc.credential_calls import PrivateKeyCall
-from agent.rpc.import_calls import WantImportsCall
-from agent.rpc.read_answer import Part
-from agent.rpc.reads import encode_read
 from agent.rpc.result_parts import ResultReceiver, ResultSender, not_held
 from agent.rpc.roles import require_role
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered, EdgesPollCall
 from agent.state.backends.asking import AskingBackend, Datacenter
 from agent.state.backends.edge_board import EdgeBoard
 from agent.state.backends.leader_calls import LeaderCalls

@@ -9,7 +9,7 @@ import trio
 from agent.api.observability.cluster_tap import ClusterTapApi
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesGathered
+from agent.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.errors import NoLeader
 from mesh.proxy.tap import Tapped, TapRecord

@@ -9,7 +9,7 @@ from agent.api.observability.egress import EgressApi
 from agent.api.observability.signals import SignalsApi
 from agent.http.params import Params
 from agent.http.request import ApiRequest
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.errors import InvalidRequest

@@ -11,7 +11,7 @@ from agent.api.service_mesh.config_entries import ConfigApi
 from agent.api.service_mesh.resources import ResourcesApi
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
-from agent.rpc.traffic_calls import EdgesGatherCall
+from agent.rpc.calls import EdgesGatherCall
 from agent.system.runtime import Runtime
 from mesh.acl.rights import Rights
 from mesh.errors import PermissionDenied

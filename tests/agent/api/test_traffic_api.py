@@ -9,7 +9,7 @@ from agent.api.observability.traffic import TrafficApi
 from agent.http.params import Params
 from agent.http.request import ApiRequest
 from agent.parsing.strict_json import MalformedJson
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.errors import InvalidRequest, Refused
 from mesh.model.command import ConfigEntrySet, IntentionUpsert

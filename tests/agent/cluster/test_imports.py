@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from agent.gossip.servers import CLUSTER_TAG
-from agent.rpc.calls import KeyringCall
-from agent.rpc.import_calls import RemoveDatacenterCall
+from agent.rpc.calls import KeyringCall, RemoveDatacenterCall
 from mesh.errors import Refused
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import Deregister, Register, RestoreChunk, RestoreEnd

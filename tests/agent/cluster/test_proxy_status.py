@@ -8,10 +8,7 @@ from msgspec.structs import replace
 
 from agent.cluster.diagnostics import Diagnostics
 from agent.gossip.servers import PIN_TAG, VERSION_TAG
-from agent.rpc.calls import AgentTlsCall, RevokeAgent
-from agent.rpc.diagnostics_calls import DiagnosticsCall
-from agent.rpc.proxy_status_calls import ProxyStatusCall
-from agent.rpc.traffic_calls import EdgesGatherCall
+from agent.rpc.calls import AgentTlsCall, DiagnosticsCall, EdgesGatherCall, ProxyStatusCall, RevokeAgent
 from agent.state.backends import edge_board
 from agent.workers.edges import EdgeReporter
 from mesh.errors import PermissionDenied

@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from agent.acl.resolver import ServerResolver
 from agent.credentials.key_requests import KeyRequests
-from agent.rpc.call import Principal
-from agent.rpc.credential_calls import PrivateKeyCall
+from agent.rpc.calls import Principal, PrivateKeyCall
 from agent.state.guard import Guard, Judge
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.usage import Usage

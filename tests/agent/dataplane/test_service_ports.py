@@ -10,7 +10,7 @@ from agent.analysis.changes import traffic_changes
 from agent.analysis.explanation import ExplainedRequest, explain
 from agent.analysis.findings import analyse
 from agent.definitions.resources import read_resources
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from tests.support.resources.field_table import manifest
 from tests.support.resources.shaped_documents import TEXTS
 from tests.support.sidecars.port_mesh import CLOSED, REQUEST, client_hello, exchange, port_mesh

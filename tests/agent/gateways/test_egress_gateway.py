@@ -9,7 +9,7 @@ from agent.analysis.egress_findings import egress_findings
 from agent.analysis.explanation import ExplainedRequest, explain
 from agent.analysis.gateway_state import GatewayReader
 from agent.analysis.url_explanation import explain_url, with_gateways
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from mesh.authz import Policy
 from mesh.http.head import RequestHead
 from mesh.model.catalog import Node, Service

@@ -12,9 +12,8 @@ from agent.leader.replication.control import ReplicationControl
 from agent.leader.replication.feed import EntryFeed
 from agent.leader.replication.follower import EntryFollower
 from agent.leader.token_copies import TokenCopies
-from agent.rpc.calls import CALLS, decode_result, encode_result
+from agent.rpc.calls import CALLS, ReplicationCall, decode_result, encode_result
 from agent.rpc.failures import unknown_to_server
-from agent.rpc.replication_calls import ReplicationCall
 from agent.state.watches import Watches
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.errors import Refused

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from agent.rpc.calls import AclCopyCall, FirstTokenCall, LoginCall, LogoutCall
-from agent.rpc.replication_calls import ReplicationCall
+from agent.rpc.calls import AclCopyCall, FirstTokenCall, LoginCall, LogoutCall, ReplicationCall
 from mesh.errors import AclDisabled, DatacenterAway, PermissionDenied, Refused, UnknownToken
 from mesh.model.acl import (
     ANONYMOUS_ACCESSOR,

@@ -9,7 +9,7 @@ import trio
 from agent.peering import port as port_module
 from agent.peering.connection import tls_context
 from agent.rpc import frames
-from agent.rpc.peering_calls import DeletePeeringCall, EstablishCall, GenerateTokenCall
+from agent.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall
 from agent.rpc.tls_stream import TlsStream
 from mesh.errors import InvalidRequest, Refused
 from mesh.model.command import Deregister

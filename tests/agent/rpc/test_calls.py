@@ -9,6 +9,8 @@ from agent.rpc.calls import (
     ArchiveCall,
     BootstrapCall,
     ConfigureCaCall,
+    EdgesGatherCall,
+    EdgesPollCall,
     ElsewhereCall,
     EventCall,
     KeyringCall,
@@ -23,7 +25,6 @@ from agent.rpc.calls import (
     encode_result,
     is_done_once,
 )
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesPollCall
 from mesh.model.ca import CaConfig
 from mesh.model.command import Applied, KvDelete
 from mesh.model.query import GetCaRoots, ReadOptions

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from agent.analysis.explanation import Destination, ExplainedRequest, Explanation, ForwardedRequest, Instance, explain
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
 from tests.support.sidecars.random_configs import Request, accepted_config, add_services, random_request
 

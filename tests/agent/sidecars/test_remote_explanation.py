@@ -11,8 +11,8 @@ from agent.analysis.gateway_state import GatewayReader
 from agent.analysis.inbound_explanation import explain_inbound
 from agent.analysis.remote_calls import WAN_WAIT_S
 from agent.analysis.url_explanation import explain_url
+from agent.rpc.calls import EdgesGathered
 from agent.rpc.failures import unknown_to_server
-from agent.rpc.traffic_calls import EdgesGathered
 from agent.sidecars.remote_reads import REMOTE_QUERIES
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Node, Proxy, Service, Upstream

@@ -10,7 +10,7 @@ from agent.analysis.route_findings import route_findings
 from agent.definitions.resources import read_resources
 from agent.gossip.security_tags import INTENTIONS_TAG
 from agent.gossip.servers import VERSION_TAG
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import EdgesGathered
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
 from mesh.model.command import FormatsBegin, Register

@@ -6,9 +6,7 @@ import trio
 
 from agent.acl.resolver import ServerResolver
 from agent.rpc import result_parts
-from agent.rpc.call import OWN
-from agent.rpc.read_answer import Part, ReadAnswer
-from agent.rpc.reads import decode_answer, encode_read
+from agent.rpc.calls import OWN, Part, ReadAnswer, decode_answer, encode_read
 from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, not_held
 from agent.state.guard import Guard, Judge
 from agent.system.cluster_time import ClusterTime

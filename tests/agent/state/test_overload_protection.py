@@ -13,7 +13,7 @@ from agent.cli.diagnosis.server_findings import AgentOverload, of_overload
 from agent.http.params import Params
 from agent.http.replies import begin, finish
 from agent.http.request import ApiRequest, ApiResponse, Route
-from agent.rpc.call import Origin
+from agent.rpc.calls import Origin
 from agent.rpc.failures import error_to_failure
 from agent.rpc.result_parts import PART_BYTES
 from agent.state import overload

@@ -3,7 +3,6 @@
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from agent.rpc.ca_calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.rpc.calls import (
     _KINDS,
     AgentTlsCall,
@@ -12,8 +11,13 @@ from agent.rpc.calls import (
     BootstrapCall,
     ConfigureCaCall,
     CreateJoinToken,
+    DeleteGatewayTokenCall,
+    EdgesGatherCall,
+    EdgesPollCall,
     ElsewhereCall,
     EventCall,
+    GatewayTokenCall,
+    ImportIntermediateCall,
     KeyringCall,
     ListServers,
     OperatorCall,
@@ -22,16 +26,16 @@ from agent.rpc.calls import (
     RemoveServer,
     RenewSessionCall,
     RequireTls,
+    RetireRootsCall,
     ServerSettingsCall,
     ShowAgentTls,
+    SigningRequestCall,
     SignLeafCall,
     StatusCall,
     TrustCall,
     UsageGatherCall,
     UsageReportCall,
 )
-from agent.rpc.credential_calls import DeleteGatewayTokenCall, GatewayTokenCall
-from agent.rpc.traffic_calls import EdgesGatherCall, EdgesPollCall
 from agent.state import permissions
 from mesh.acl.agents import agent_rights
 from mesh.acl.rights import RESOURCES, Rights, Rule

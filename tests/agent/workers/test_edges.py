@@ -10,9 +10,16 @@ import trio.testing
 from msgspec.structs import replace
 
 from agent.dataplane.control import Observed, ObservedReply
-from agent.rpc.calls import CALLS, decode_result, encode_result
+from agent.rpc.calls import (
+    CALLS,
+    EdgesAsked,
+    EdgesGatherCall,
+    EdgesGathered,
+    EdgesPollCall,
+    decode_result,
+    encode_result,
+)
 from agent.rpc.frames import CALL_BYTES_MAX
-from agent.rpc.traffic_calls import EdgesAsked, EdgesGatherCall, EdgesGathered, EdgesPollCall
 from agent.state.backends.edge_board import EXPECTED_CHECK_S, GATHER_S, GATHERS_MAX, POLL_S, SIGNALS_S, EdgeBoard
 from agent.workers.edges import EdgeReporter, TrafficMemory
 from mesh.authz.observed import Edge, ObservedListener

@@ -4,8 +4,7 @@ import trio
 
 from agent.rpc import RpcServer
 from agent.rpc.caller import UNKNOWN, Caller
-from agent.rpc.calls import CALLS, ApplyCall, ElsewhereCall
-from agent.rpc.reads import encode_answer
+from agent.rpc.calls import CALLS, ApplyCall, ElsewhereCall, encode_answer
 from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Throttled
 from mesh.gossip.members import Member
 from mesh.model.command import RESULT_CODEC, Applied

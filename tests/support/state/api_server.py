@@ -41,9 +41,17 @@ from agent.http.request import Route
 from agent.http.server import HttpServer
 from agent.leader.logins import Logins
 from agent.leader.tokens import TokenKeeper
-from agent.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall, ResolvedToken, ResolveTokenCall, StatusAnswer
-from agent.rpc.replication_calls import ReplicationCall, ReplicationReport
-from agent.rpc.traffic_calls import EdgesGathered
+from agent.rpc.calls import (
+    AclCopyCall,
+    AclCopyReport,
+    EdgesGathered,
+    FirstTokenCall,
+    ReplicationCall,
+    ReplicationReport,
+    ResolvedToken,
+    ResolveTokenCall,
+    StatusAnswer,
+)
 from agent.state.guard import Judge
 from agent.system.cluster_time import ClusterTime
 from agent.system.runtime import Runtime
