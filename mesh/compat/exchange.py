@@ -10,7 +10,8 @@ from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy import http_exchange
 from mesh.proxy.http_exchange import LATE as LATE
 from mesh.proxy.http_exchange import RELAY_IDLE_TIMEOUT_S as RELAY_IDLE_TIMEOUT_S
-from mesh.proxy.interfaces import Caller, Plan
+from mesh.proxy.http_exchange import Plan
+from mesh.proxy.interfaces import Caller
 from mesh.proxy.replies import Reply
 from mesh.proxy.retry import SAFE_RULES as SAFE_RULES
 

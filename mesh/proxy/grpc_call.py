@@ -3,7 +3,6 @@
 from typing import Final
 
 from mesh.http.head import RequestHead
-from mesh.proxy.interfaces import Plan
 
 TIMEOUT: Final = b"grpc-timeout"
 CONNECT_TIMEOUT: Final = b"connect-timeout-ms"
@@ -32,7 +31,8 @@ def write_timeout(seconds: float) -> bytes:
     return b"%dH" % min(10**DIGITS_MAX - 1, int(seconds / 3600.0))
 
 
-def _read_milliseconds(value: bytes) -> float:
+def read_timeout_ms(value: bytes) -> float:
+    """Parse a timeout in milliseconds into seconds. Return 0 if it is invalid."""
     return int(value) / 1000 if len(value) <= CONNECT_DIGITS_MAX and value.isdigit() else 0.0
 
 
@@ -40,15 +40,7 @@ def deadline_s(request: RequestHead) -> float:
     """Return the seconds that the caller allows for a gRPC, gRPC-Web or Connect call, or 0 if it sets no deadline."""
     if _has_grpc_deadline(request):
         return read_timeout_s(request.header(TIMEOUT) or b"")
-    return _read_milliseconds(request.header(CONNECT_TIMEOUT) or b"")
-
-
-def awaited_s(plan: Plan, request: RequestHead) -> float:
-    """Return the timeout of this proxy or of the calling one, to which the default idle timeout is raised, or 0."""
-    if plan.idle_is_set:
-        return 0.0
-    callers_s = _read_milliseconds(request.header(EXPECTED_TIMEOUT) or b"")
-    return max(plan.request_timeout_s, plan.retry.per_try_timeout_s, callers_s)
+    return read_timeout_ms(request.header(CONNECT_TIMEOUT) or b"")
 
 
 def _has_grpc_deadline(request: RequestHead) -> bool:
@@ -66,20 +58,3 @@ def with_time_left(request: RequestHead, left_s: float, tolerance: float) -> Req
         name, value = CONNECT_TIMEOUT, b"%d" % max(1, int(left_s * 1000))
     others = [pair for pair in request.headers if pair[0] != name]
     return request.with_headers((*others, (name, value)))
-
-
-def plan_of_call(plan: Plan, request: RequestHead) -> Plan:
-    """Return the plan for a gRPC call. Only an explicitly configured route timeout caps the caller's deadline."""
-    asked_s = deadline_s(request)
-    if not asked_s and not plan.until_head and plan.idle_is_set:
-        return plan
-    plan = plan.copy()
-    if plan.until_head:
-        plan.request_timeout_s = 0.0
-        plan.until_head = False
-    if not plan.idle_is_set:
-        plan.idle_s = max(CALL_IDLE_TIMEOUT_S, plan.request_timeout_s)
-    if asked_s:
-        plan.call_s = min(asked_s, plan.request_timeout_s) if plan.request_timeout_s else asked_s
-        plan.request_timeout_s = 0.0
-    return plan

@@ -3,27 +3,30 @@
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
 response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer plus
-one read. `retry_attempts` handles a failed first attempt, and `mesh.filters.mirror` handles mirrored requests.
+one read. `RetryAttempts` handles a failed first attempt, and `mesh.filters.mirror` handles mirrored requests.
 """
 
+import random
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from mesh.errors import ProtocolError
+from mesh.filters.base import BodyHook
 from mesh.http.fields import response_has_body
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.http.receive_response import IN_HTTP2
 from mesh.http.receiver import TOO_LARGE
 from mesh.http2.receiver import IN_HTTP1
 from mesh.proxy.app_unreachable import take_mark
-from mesh.proxy.first_attempt import FirstAttempt
-from mesh.proxy.grpc_call import awaited_s, with_time_left
-from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED
-from mesh.proxy.interfaces import Caller, Channel, Dispatcher, Plan, Timer
+from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, EXPECTED_TIMEOUT, deadline_s, read_timeout_ms, with_time_left
+from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED, ends_with_status
+from mesh.proxy.interfaces import Attempt, Caller, Channel, Clock, Timer
 from mesh.proxy.relay import Relay
 from mesh.proxy.replies import (
+    CONNECT_FAILED,
+    CONNECT_TIMED_OUT,
     DENIED,
     NO_GRPC,
     NOT_HTTP1,
@@ -31,29 +34,228 @@ from mesh.proxy.replies import (
     REQUEST_IDLE,
     RESPONSE_IDLE,
     REVOKED_DETAILS,
+    TERMINATED,
     TIMED_OUT,
+    TRY_TIMED_OUT,
     UNSENDABLE,
     UNSENDABLE_RESPONSE,
+    UPSTREAM_PROTOCOL_ERROR,
     Reply,
-    ends_with_status,
     grpc_answer,
     is_grpc,
     response_too_large,
 )
-from mesh.proxy.retry import SAFE_RULES as SAFE_RULES
-from mesh.proxy.retry import FailureKind, lost_keepalive_race
-from mesh.proxy.retry_attempts import STATUS_WAIT_S as STATUS_WAIT_S
-from mesh.proxy.retry_attempts import RetryAttempts
+from mesh.proxy.retry import (
+    NOT_SENT,
+    SAFE_RULES,
+    FailureKind,
+    HedgeVerdict,
+    RetryRules,
+    RetryVerdict,
+    hedge_verdict,
+    lost_keepalive_race,
+    retry_verdict,
+)
+from mesh.proxy.router import Route, RouteTarget
+from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 
 _NEVER: Final = float("inf")
 LATE: Final = 0.99  # forward a reduced deadline once less than this fraction of a call's time is left
 RELAY_IDLE_TIMEOUT_S: Final = 3600.0  # the default idle timeout after an upgrade
+# How long gRPC response headers are held back, in case trailers with a retriable status follow immediately. The wait
+# must be short, because a caller may need the headers before it does what makes the server continue.
+STATUS_WAIT_S: Final = 0.05
+
+# The details of requests without a target.
+_NOWHERE: Final = frozenset(
+    (
+        "route_not_found",
+        "host_not_found",
+        "direct_response",
+        "cluster_not_found",
+        "misdirected_request",
+        "acme_challenge",
+    )
+)
+_FAILED: Final[dict[FailureKind, Reply]] = {
+    "connect": CONNECT_FAILED,
+    "connect-timeout": CONNECT_TIMED_OUT,
+    "reset": TERMINATED,
+    "reset-before-request": TERMINATED,
+    "protocol": UPSTREAM_PROTOCOL_ERROR,
+    "per-try-timeout": TRY_TIMED_OUT,
+}
 
 
-class Exchange(FirstAttempt):
-    """The state machine of one request and its response. `begin` starts it."""
+class Target(Protocol):
+    """The destination of a request. It provides channels and admits retries."""
 
-    __slots__ = ("_again", "_early_head", "_held", "_relay", "idle_s", "mirrors", "request_deadline", "wait")
+    @property
+    def name(self) -> str: ...
+    @property
+    def watched(self) -> bool:
+        """Return whether outcomes must be reported through `responded` and `failed`."""
+
+    def acquire(self, attempt: Attempt, exchange: "Exchange") -> None:
+        """Find a channel. Call `channel_ready`, `connect_failed` or `refused` on the attempt, now or later."""
+
+    def release(self, attempt: Attempt, channel: Channel, *, reusable: bool) -> None:
+        """Take back a channel that the attempt no longer uses."""
+
+    def give_up(self, attempt: Attempt) -> None:
+        """Cancel the attempt's pending `acquire`."""
+
+    def responded(self, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
+        """Record that the attempt's endpoint responded."""
+
+    def undelivered(self, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
+        """Record, in place of `responded`, that the endpoint's sidecar could not reach its application."""
+
+    def trailed(self, attempt: Attempt, head: ResponseHead, trailers: Headers) -> None:
+        """Record the trailers of the response that began with `head`."""
+
+    def failed(self, attempt: Attempt, kind: FailureKind, sent_at: float) -> None:
+        """Record that the attempt's endpoint failed to respond."""
+
+    def is_peer(self, spiffe_id: str) -> bool:
+        """Return whether `spiffe_id` is an identity of the target's endpoints."""
+
+    def take_retry(self) -> bool:
+        """Return whether another retry is admitted. If so, call `retry_ended` later."""
+
+    def retry_ended(self) -> None:
+        """Release an admitted retry."""
+
+    def retrying(self, *, hedged: bool) -> None:
+        """Count a retry or a hedged attempt in the statistics."""
+
+
+class Dispatcher(Protocol):
+    """The owner of exchanges. It records statistics and provides the clock and the random number generator."""
+
+    @property
+    def reactor(self) -> Clock: ...
+    @property
+    def rng(self) -> random.Random: ...
+    @property
+    def unreached(self) -> Headers:
+        """Return the headers that mark a 503 whose request was never delivered (`mesh.proxy.app_unreachable`)."""
+
+    def unix_time(self) -> float:
+        """Return the Unix time in seconds."""
+
+    def copy(self, exchange: "Exchange") -> None:
+        """Start the route's mirrors for a request that is about to be sent."""
+
+    def finished(self, exchange: "Exchange") -> None:
+        """Record the end of the exchange. Called exactly once."""
+
+
+class Plan:
+    """The routing decision for a request. Similar requests share a plan, so it is immutable once an exchange has it.
+
+    `chosen` is the route's weighted target. `answer` is a local reply that replaces forwarding. `delay_s` is an
+    injected delay. `dress` filters the response head on its way to the caller, and `filter_body` each part of the body.
+    `mirrors` are the targets that get a copy of the request.
+
+    `request_timeout_s` runs from the end of the request to the end of the response, or to its head with `until_head`.
+    `call_s` runs from the request head to the end of the exchange.
+    """
+
+    __slots__ = (
+        "answer", "call_s", "chosen", "delay_s", "dress", "filter_body", "idle_is_set", "idle_s", "mirrors",
+        "request_timeout_s", "retry", "route", "target", "until_head",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        target: Target,
+        *,
+        route: Route | None = None,
+        chosen: RouteTarget | None = None,
+        retry: RetryRules = SAFE_RULES,
+        request_timeout_s: float = 0.0,
+        idle_s: float = IDLE_TIMEOUT_S,
+        dress: "ResponseFilter | None" = None,
+        answer: Reply | None = None,
+        delay_s: float = 0.0,
+        until_head: bool = False,
+    ) -> None:
+        self.target = target
+        self.route = route
+        self.chosen = chosen
+        self.retry = retry
+        self.request_timeout_s = request_timeout_s
+        self.idle_s = idle_s
+        self.dress = dress
+        self.answer = answer
+        self.delay_s = delay_s
+        self.until_head = until_head
+        self.call_s = 0.0
+        self.filter_body: BodyHook | None = None
+        self.mirrors: tuple[str, ...] = ()
+        self.idle_is_set = idle_s != IDLE_TIMEOUT_S  # otherwise streams and WebSockets get a longer default
+
+    def set_idle_timeout(self, seconds: float) -> None:
+        """Replace the default idle timeout. 0 disables the timeout."""
+        self.idle_s = seconds or float("inf")
+        self.idle_is_set = True
+
+    def copy(self) -> "Plan":
+        """Return a copy, which may be modified until it is shared."""
+        copied = Plan(
+            self.target, route=self.route, chosen=self.chosen, retry=self.retry,
+            request_timeout_s=self.request_timeout_s, idle_s=self.idle_s, dress=self.dress, answer=self.answer,
+            delay_s=self.delay_s, until_head=self.until_head,
+        )  # fmt: skip
+        copied.call_s = self.call_s
+        copied.filter_body = self.filter_body
+        copied.mirrors = self.mirrors
+        copied.idle_is_set = self.idle_is_set
+        return copied
+
+
+def awaited_s(plan: Plan, request: RequestHead) -> float:
+    """Return the timeout of this proxy or of the calling one, to which the default idle timeout is raised, or 0."""
+    if plan.idle_is_set:
+        return 0.0
+    callers_s = read_timeout_ms(request.header(EXPECTED_TIMEOUT) or b"")
+    return max(plan.request_timeout_s, plan.retry.per_try_timeout_s, callers_s)
+
+
+def plan_of_call(plan: Plan, request: RequestHead) -> Plan:
+    """Return the plan for a gRPC call. Only an explicitly configured route timeout caps the caller's deadline."""
+    asked_s = deadline_s(request)
+    if not asked_s and not plan.until_head and plan.idle_is_set:
+        return plan
+    plan = plan.copy()
+    if plan.until_head:
+        plan.request_timeout_s = 0.0
+        plan.until_head = False
+    if not plan.idle_is_set:
+        plan.idle_s = max(CALL_IDLE_TIMEOUT_S, plan.request_timeout_s)
+    if asked_s:
+        plan.call_s = min(asked_s, plan.request_timeout_s) if plan.request_timeout_s else asked_s
+        plan.request_timeout_s = 0.0
+    return plan
+
+
+class Exchange(Attempt):
+    """The state machine of one request and its response. `begin` starts it. Targets, metrics and logs read its fields.
+
+    `request` is the head as received, and `forwarded` is the head sent to the endpoint. Times are on the dispatcher's
+    clock, and are 0.0 until the event occurs. `hosts_tried` lists the `address:port` of every endpoint tried, in order.
+    `upstream_failure` describes how the last attempt failed.
+    """
+
+    __slots__ = (
+        "_again", "_details", "_early_head", "_held", "_relay", "_request_trailers", "_retained", "_retained_bytes",
+        "_timer", "_waiting", "attempts", "bytes_received", "bytes_sent", "channel", "context", "decision",
+        "delayed_until", "dispatcher", "far", "flags", "forwarded", "hosts_tried", "idle_s", "mirrors", "near",
+        "plan", "replayable", "reply_body", "request", "request_deadline", "request_ended", "request_ended_at",
+        "request_hash", "response_at", "response_head", "response_started", "sent_at", "spare_attempts", "started_at",
+        "status", "trailers", "tried", "upstream_failure", "wait",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -69,9 +271,43 @@ class Exchange(FirstAttempt):
         request_hash: int | None = None,
     ) -> None:
         """Create an exchange. If `forwarded` is None, the request is forwarded unchanged."""
-        super().__init__(
-            caller, dispatcher, plan, request, forwarded or request, started_at, decision, context, request_hash
-        )
+        super().__init__()
+        self.near = caller
+        self.dispatcher = dispatcher
+        self.plan = plan
+        self.request = request
+        self.forwarded = forwarded or request
+        self.started_at = started_at
+        self.decision = decision  # the policy's reason
+        self.context = context  # the dispatcher's trace span
+        self.request_hash = request_hash
+        self.far: Channel | None = None  # the last attempt's channel, kept after it ends
+        self.hosts_tried: tuple[str, ...] = ()
+        self.tried: tuple[object, ...] = ()  # endpoints that retries must skip
+        self.attempts = 0
+        self.spare_attempts = 0  # failed connections that do not count as retries; the target sets it
+        self.delayed_until = 0.0  # end of a delay or a filter's wait; the request timeout and service time start there
+        self.request_ended = False
+        self.request_ended_at = 0.0
+        self.sent_at = 0.0
+        self.response_at = 0.0
+        self.response_head: ResponseHead | None = None
+        self.trailers: Headers = ()
+        self.reply_body = b""  # of a local reply
+        self.status = 0
+        self.flags = ""
+        self.upstream_failure = ""
+        self.bytes_received = 0
+        self.bytes_sent = 0
+        self._details = ""
+        self.channel: Channel | None = None
+        self.replayable = True  # all of the body so far is in `_retained`
+        self.response_started = False
+        self._timer: Timer | None = None  # the delay before an attempt
+        self._waiting = False  # for a channel
+        self._request_trailers: Headers = ()
+        self._retained: list[bytes] = []
+        self._retained_bytes = 0
         self.mirrors: tuple[Exchange, ...] = ()
         self.request_deadline = _NEVER
         self.idle_s = plan.idle_s
@@ -80,6 +316,39 @@ class Exchange(FirstAttempt):
         self._held = False  # reading from the caller is paused
         self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
         self._relay: Relay | None = None  # after an upgrade
+
+    @property
+    def caller(self) -> object:
+        """Return the connection on which the request arrived."""
+        return self.near.connection
+
+    @property
+    def asked_at(self) -> float:
+        """Return the start of the upstream service time: the end of the request or of an injected delay."""
+        return max(self.request_ended_at, self.delayed_until) or self.started_at
+
+    @property
+    def details(self) -> str:
+        """Return Envoy's RESPONSE_CODE_DETAILS."""
+        return self._details or ("via_upstream" if self.response_head is not None else "")
+
+    @property
+    def target_name(self) -> str:
+        """Return the name of the request's target, or "" if it had none."""
+        return "" if self._details in _NOWHERE else self.plan.target.name
+
+    @property
+    def route_name(self) -> str:
+        """Return the name of the matched rule."""
+        route = self.plan.route
+        return route.name if route is not None else ""
+
+    def flag(self, flags: str) -> None:
+        """Add response flags."""
+        if not self.flags:
+            self.flags = flags
+        elif flags and flags not in self.flags.split(","):
+            self.flags = f"{self.flags},{flags}"
 
     # ---- from the caller
 
@@ -456,9 +725,90 @@ class Exchange(FirstAttempt):
         else:
             self._try_failed("per-try-timeout", "per-try timeout")
 
+    # ---- the exchange's own attempt, and the body that is buffered for retries
+
+    def acquire(self) -> None:
+        """Request a channel from the target."""
+        self._waiting = True
+        self.plan.target.acquire(self, self)
+
+    def pause(self, seconds: float, then: Callable[[], None]) -> None:
+        """Call `then` after `seconds`, unless the attempt has ended by then."""
+
+        def resume() -> None:
+            self._timer = None
+            then()
+
+        clock = self.dispatcher.reactor
+        self._timer = clock.call_at(clock.now + seconds, resume)
+
+    def start_try_timeout(self, channel: Channel) -> None:
+        """Start the per-try timeout, which runs from the end of the request to the response headers."""
+        if self.plan.retry.per_try_timeout_s and not self.response_started:
+            seconds = self.plan.retry.try_timeout_s(self.plan.request_timeout_s)
+            if seconds:
+                channel.set_deadline(self.dispatcher.reactor.now + seconds)
+
+    def skip_endpoint(self, attempt: Attempt) -> None:
+        """Exclude the attempt's endpoint from retries, if the retry policy says so."""
+        if attempt.endpoint is not None and self.plan.retry.policy.skip_tried:
+            self.tried += (attempt.endpoint,)
+
+    @property
+    def counts_retries(self) -> bool:
+        """Return whether exhausted retries are reported. They are not if no retries were configured."""
+        return self.plan.retry is not SAFE_RULES
+
+    @staticmethod
+    def reply_to(kind: FailureKind) -> Reply:
+        """Return the local reply for a last attempt that failed with `kind`."""
+        return _FAILED.get(kind, TERMINATED)
+
+    @property
+    def trying(self) -> bool:
+        """Return whether the exchange's own attempt is in flight or scheduled."""
+        return self.channel is not None or self._waiting or self._timer is not None
+
+    def take_over(self, channel: Channel, attempt: Attempt) -> None:
+        """Adopt the channel of a hedged attempt that won, and abandon the exchange's own attempt."""
+        self.leave_channel(reusable=False)
+        self.channel = self.far = channel
+        self.endpoint, self.endpoint_host, self.probe = attempt.endpoint, attempt.endpoint_host, attempt.probe
+        self.imported = attempt.imported
+        attempt.endpoint = None
+        channel.handed_to(self)
+
+    @property
+    def replay(self) -> bytes:
+        """Return the request body received so far. Valid only while `replayable` is true."""
+        return b"".join(self._retained)
+
+    @property
+    def request_trailers(self) -> Headers:
+        return self._request_trailers
+
+    def drop_retained(self) -> None:
+        """Discard the buffered body, which will not be sent again."""
+        self._retained = []
+        self._retained_bytes = 0
+        self.replayable = False
+
+    def leave_channel(self, *, reusable: bool) -> None:
+        """End the exchange's own attempt."""
+        channel = self.channel
+        if channel is not None:
+            self.channel = None
+            self.plan.target.release(self, channel, reusable=reusable)
+        elif self._waiting:
+            self._waiting = False
+            self.plan.target.give_up(self)
+        elif self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
     # ---- retries
 
-    def further_tries(self) -> RetryAttempts:
+    def further_tries(self) -> "RetryAttempts":
         """Return the retry state, creating it on first use."""
         if self._again is None:
             self._again = RetryAttempts(self)
@@ -562,3 +912,322 @@ class Exchange(FirstAttempt):
             relay.received(caller, early)
         if late:
             relay.received(channel, late)
+
+
+ResponseFilter = Callable[[Exchange, ResponseHead], ResponseHead]
+
+
+def _always() -> bool:
+    return True
+
+
+class RetryAttempts:
+    """The attempts of one exchange after its first: retries after a backoff, and hedged attempts.
+
+    An exchange creates this state only when it needs it. A retry runs as the exchange's own attempt if that has ended.
+    Otherwise it runs alongside as a `HedgedTry`. The exchange takes over the channel of a `HedgedTry` that is the first
+    to get an acceptable response.
+    """
+
+    __slots__ = ("_admitted", "_exchange", "_hedged", "_hedges", "_unsent", "retries")
+
+    def __init__(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self._admitted = False  # the target admitted a retry; as in Envoy, it counts one per request
+        self._hedged = False  # the exchange's own attempt timed out and may have been hedged
+        self._hedges: list[HedgedTry] = []
+        self._unsent = 0  # retries after attempts that reached no application
+        self.retries = 0
+
+    @property
+    def racing(self) -> bool:
+        """Return whether hedged attempts are in flight or scheduled."""
+        return bool(self._hedges)
+
+    # ---- the exchange's own attempt
+
+    def after_response(self, head: ResponseHead, *, complete: bool, kind: FailureKind | None = None) -> bool:
+        """Handle a retriable response on the exchange's own channel. Return False if it must be forwarded.
+
+        `complete` is false if only the head has arrived. `kind` is the failure that the response represents, if any.
+        """
+        again = self._judge(kind, wanted=True, hedged=self._hedged, others=len(self._hedges))
+        if again == "answer":
+            self.cancel()
+            return False
+        self._leave_own(again, head, reusable=complete)
+        return True
+
+    def after_failure(self, kind: FailureKind) -> bool:
+        """Handle a failure of the exchange's own attempt. Return False if it must be reported to the caller."""
+        wanted = self._exchange.plan.retry.after_failure(kind)
+        again = self._judge(kind, wanted=wanted, hedged=self._hedged, others=len(self._hedges))
+        if again == "answer" and not self._hedges:
+            return False
+        self._leave_own(again, None, reusable=False)
+        return True
+
+    def _leave_own(self, again: HedgeVerdict, head: ResponseHead | None, *, reusable: bool) -> None:
+        exchange = self._exchange
+        exchange.skip_endpoint(exchange)
+        exchange.leave_channel(reusable=reusable)
+        if again == "retry":
+            self._begin(head)
+
+    def hedge(self) -> None:
+        """Start a hedged attempt alongside the exchange's own, which has timed out but continues."""
+        self._hedged = True
+        self._hedge_beside(self._exchange)
+
+    # ---- hedged attempts
+
+    def hedge_timed_out(self, hedged_try: "HedgedTry") -> None:
+        """Start another hedged attempt alongside one that has timed out."""
+        hedged_try.hedged = True
+        self._hedge_beside(hedged_try)
+
+    def _hedge_beside(self, attempt: Attempt) -> None:
+        """Hedge regardless of the retry conditions, which do not apply while the attempt is still running."""
+        self._exchange.skip_endpoint(attempt)
+        if self._verdict() == "retry":
+            self._begin(None)
+
+    def hedge_answered(
+        self, hedged_try: "HedgedTry", head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers
+    ) -> None:
+        """Handle the response head of a hedged attempt, which either wins or is dropped in favor of another."""
+        exchange = self._exchange
+        status = trailers if exchange.plan.retry.asks_grpc and not body and ends_with_status(head) else ()
+        judged = head.with_headers(head.headers + status) if status else head
+        wanted = exchange.plan.retry.after_response(judged)
+        others = len(self._hedges) - 1 + exchange.trying
+        again = self._judge(wanted=wanted, hedged=hedged_try.hedged, others=others)
+        if again == "answer":
+            channel = hedged_try.channel
+            assert channel is not None
+            self._hedges.remove(hedged_try)
+            hedged_try.done = True
+            hedged_try.channel = None
+            exchange.take_over(channel, hedged_try)
+            self.cancel()
+            exchange.pass_on(head, body, ended=ended, trailers=trailers)
+            return
+        if status and exchange.plan.target.watched:
+            exchange.plan.target.trailed(hedged_try, head, status)
+        self._drop(hedged_try, reusable=ended)
+        if again == "retry":
+            self._begin(judged)
+
+    def hedge_failed(self, hedged_try: "HedgedTry", kind: FailureKind, reply: Reply) -> None:
+        """Handle a hedged attempt that ended without a response."""
+        exchange = self._exchange
+        others = len(self._hedges) - 1 + exchange.trying
+        wanted = exchange.plan.retry.after_failure(kind)
+        again = self._judge(kind, wanted=wanted, hedged=hedged_try.hedged, others=others)
+        self._drop(hedged_try, reusable=False)
+        if again == "retry":
+            self._begin(None)
+        elif not others:
+            exchange.fail(reply)
+
+    def _drop(self, hedged_try: "HedgedTry", *, reusable: bool) -> None:
+        self._exchange.skip_endpoint(hedged_try)
+        self._hedges.remove(hedged_try)
+        hedged_try.cancel(reusable=reusable)
+
+    # ---- both
+
+    def time_is_up(self) -> None:
+        """Count the request timeout once against each endpoint that has not responded."""
+        exchange = self._exchange
+        if exchange.channel is not None and not self._hedged:
+            exchange.plan.target.failed(exchange, "per-try-timeout", exchange.sent_at)
+        for hedged_try in self._hedges:
+            if hedged_try.channel is not None and not hedged_try.hedged:
+                exchange.plan.target.failed(hedged_try, "per-try-timeout", hedged_try.sent_at)
+
+    def _judge(self, kind: FailureKind | None = None, *, wanted: bool, hedged: bool, others: int) -> HedgeVerdict:
+        verdict: RetryVerdict = "no"
+        if wanted and not hedged:
+            verdict = self._verdict(kind)
+        return hedge_verdict(wanted=wanted, hedged=hedged, verdict=verdict, others=others)
+
+    def _verdict(self, kind: FailureKind | None = None) -> RetryVerdict:
+        exchange = self._exchange
+        # An unsent request added no load, so its retry bypasses the budget. Otherwise a dead host would exhaust the
+        # budget and fail requests that other hosts could serve.
+        admitted = _always if kind in NOT_SENT else self._admit
+        counted = self.retries - min(self._unsent, exchange.spare_attempts)
+        verdict = retry_verdict(exchange.plan.retry, retries=counted, replayable=exchange.replayable, admitted=admitted)
+        if verdict == "retry" and kind in NOT_SENT:
+            self._unsent += 1
+        if verdict == "limit_exceeded" and exchange.counts_retries:
+            exchange.flag("URX")
+        elif verdict == "overflow":
+            exchange.flag("UO")
+        return verdict
+
+    def _admit(self) -> bool:
+        self._release()
+        self._admitted = self._exchange.plan.target.take_retry()
+        return self._admitted
+
+    def _release(self) -> None:
+        if self._admitted:
+            self._admitted = False
+            self._exchange.plan.target.retry_ended()
+
+    def _begin(self, head: ResponseHead | None) -> None:
+        """Start another attempt after the backoff. `head` is the response that caused the retry."""
+        exchange = self._exchange
+        self.retries += 1
+        own = not exchange.trying
+        exchange.plan.target.retrying(hedged=not own)
+        dispatcher = exchange.dispatcher
+        unix_now = dispatcher.unix_time() if head is not None and exchange.plan.retry.honor_retry_after else 0.0
+        pause_s = exchange.plan.retry.pause_s(self.retries, dispatcher.rng, head, unix_now)
+        if own:
+            self._hedged = False
+            if pause_s > 0.0:
+                exchange.pause(pause_s, exchange.acquire)
+            else:
+                exchange.acquire()
+            return
+        hedged_try = HedgedTry(exchange, self)
+        self._hedges.append(hedged_try)
+        hedged_try.begin(pause_s)
+
+    def cancel(self) -> None:
+        """Cancel all hedged attempts and release the retry, because the exchange has its response or has ended."""
+        while self._hedges:
+            self._hedges.pop().cancel()
+        self._release()
+
+
+class HedgedTry(Attempt):
+    """An attempt that runs alongside the exchange's own. The request must be complete and fully buffered."""
+
+    __slots__ = ("_early_head", "_exchange", "_timer", "_tries", "_waiting", "channel", "hedged", "sent_at")
+
+    def __init__(self, exchange: Exchange, tries: RetryAttempts) -> None:
+        super().__init__()
+        self._exchange = exchange
+        self._tries = tries
+        self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
+        self._timer: Timer | None = None
+        self._waiting = False
+        self.channel: Channel | None = None
+        self.hedged = False  # this attempt has itself been hedged
+        self.sent_at = 0.0
+
+    def begin(self, pause_s: float) -> None:
+        """Request a channel after `pause_s` seconds."""
+        clock = self._exchange.dispatcher.reactor
+        if pause_s > 0.0:
+            self._timer = clock.call_at(clock.now + pause_s, self._acquire)
+        else:
+            self._acquire()
+
+    def _acquire(self) -> None:
+        self._timer = None
+        self._waiting = True
+        self._exchange.plan.target.acquire(self, self._exchange)
+
+    def channel_ready(self, channel: Channel) -> None:
+        """Send the buffered request on the channel."""
+        exchange = self._exchange
+        self._waiting = False
+        self.channel = channel
+        exchange.attempts += 1
+        self.sent_at = exchange.dispatcher.reactor.now
+        codec = channel.codec
+        try:
+            head = codec.send_request(exchange.forwarded)
+        except ProtocolError:
+            self._fail("overflow", "")
+            return
+        body = exchange.replay
+        channel.write(head + (codec.send_body(body) if body else b"") + codec.end(exchange.request_trailers))
+        exchange.start_try_timeout(channel)
+
+    def channel_drained(self) -> None:
+        """Do nothing, because the whole request has already been written."""
+
+    def informational(self, head: ResponseHead) -> None:
+        """Ignore a 1xx response, because this attempt may not win."""
+
+    def response(self, head: ResponseHead | None, body: bytes, *, ended: bool, trailers: Headers = ()) -> None:
+        """Handle the start of the response. The exchange owns the channel by the time that later parts arrive."""
+        plan = self._exchange.plan
+        if head is None:
+            head, self._early_head = self._early_head, None
+            assert head is not None
+        else:
+            if plan.target.watched:
+                plan.target.responded(self, head, self.sent_at)
+            if plan.retry.asks_grpc and not (body or ended) and ends_with_status(head) and self.channel is not None:
+                self._early_head = head
+                self.channel.set_deadline(self._exchange.dispatcher.reactor.now + STATUS_WAIT_S)
+                return
+        self._tries.hedge_answered(self, head, body, ended=ended, trailers=trailers)
+
+    def channel_lost(self, kind: FailureKind = "reset", reason: str = "") -> None:
+        """Resend the request after a lost keep-alive race, and otherwise fail the attempt."""
+        if self.done:
+            return
+        channel, self._early_head = self.channel, None
+        if (
+            channel is not None
+            and kind != "protocol"
+            and lost_keepalive_race(
+                method=self._exchange.request.method, reused=channel.reused, resets=self.resets, replayable=True
+            )
+        ):
+            self.resets += 1
+            self.channel = None
+            self._exchange.plan.target.release(self, channel, reusable=False)
+            self._acquire()
+            return
+        self._fail(kind, reason)
+
+    def connect_failed(self, kind: FailureKind, reason: str) -> None:
+        """Count the attempt and fail it."""
+        self._exchange.attempts += 1
+        self._fail(kind, reason)
+
+    def refused(self, reply: Reply) -> None:
+        """Fail the attempt as an overflow."""
+        self._waiting = False
+        self._tries.hedge_failed(self, "overflow", reply)
+
+    def try_timed_out(self) -> None:
+        """End the wait for a gRPC status, or else report the per-try timeout and hedge again."""
+        if self.done:
+            return
+        if self._early_head is not None:
+            self.response(None, b"", ended=False)
+        else:
+            if self._exchange.plan.target.watched:
+                self._exchange.plan.target.failed(self, "per-try-timeout", self.sent_at)
+            self._tries.hedge_timed_out(self)
+
+    def _fail(self, kind: FailureKind, reason: str) -> None:
+        exchange = self._exchange
+        exchange.upstream_failure = reason
+        if exchange.plan.target.watched:
+            exchange.plan.target.failed(self, kind, self.sent_at)
+        self._tries.hedge_failed(self, kind, exchange.reply_to(kind))
+
+    def cancel(self, *, reusable: bool = False) -> None:
+        """End an attempt that is no longer needed. Its channel is `reusable` if the whole response was read."""
+        self.done = True
+        target = self._exchange.plan.target
+        if self.channel is not None:
+            channel, self.channel = self.channel, None
+            target.release(self, channel, reusable=reusable)
+        elif self._waiting:
+            self._waiting = False
+            target.give_up(self)
+        elif self._timer is not None:
+            self._timer.cancel()
+            self._timer = None

@@ -4,10 +4,8 @@ import logging
 import socket
 from typing import Final
 
-from agent.dataplane.io.connection import Connection
-from agent.dataplane.io.ends import shown_address
+from agent.dataplane.io.connection import NEVER, Connection, shown_address
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.timed import NEVER
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
 from mesh.gateways.client_certificates import ClientChain
 from mesh.names import ServiceRef

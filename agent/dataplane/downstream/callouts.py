@@ -11,8 +11,7 @@ from agent.dataplane.upstream.target import PooledTarget
 from mesh.filters.base import Outcome, Pending
 from mesh.filters.mirror.filter import MirrorCaller
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Plan, RequestRecord
+from mesh.proxy.http_exchange import Exchange, Plan
 
 BODY_BYTES_MAX: Final = 256 * 1024  # of a response; the rest is discarded
 
@@ -37,7 +36,7 @@ class _Callout(SideRequests):
         self._body += data[: BODY_BYTES_MAX - len(self._body)]
         return b""
 
-    def finished(self, copy: RequestRecord) -> None:
+    def finished(self, copy: Exchange) -> None:
         """Report the outcome in a turn of its own, because the exchange is in the middle of a call."""
         super().finished(copy)
         if self._exchange is not None:

@@ -7,8 +7,8 @@ from typing import Final
 
 from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
+from agent.dataplane.io.connection import NEVER
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.timed import NEVER
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.contexts import verified_chain_der
 from agent.dataplane.tls.gateway_contexts import UnusableCertificate, gateway_context, options_problems

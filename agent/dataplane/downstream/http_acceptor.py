@@ -30,8 +30,8 @@ from mesh.http.path import DEFAULT_POLICY
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.access_log.connection import refused_input
 from mesh.proxy.app_unreachable import UNREACHED
-from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Caller, Plan, RequestRecord, Timer
+from mesh.proxy.http_exchange import Exchange, Plan
+from mesh.proxy.interfaces import Caller, Timer
 from mesh.proxyconfig.listener import ListenerConfig
 
 # How long a request in flight may continue after a policy change denies it. Equal to the default request timeout.
@@ -240,9 +240,8 @@ class HttpAcceptor(BaseAcceptor):
         text = "%s received data that is not plain HTTP; if the service uses another protocol, set its Protocol to tcp"
         self.reactor.repeats.warning("not http", text, self.name)
 
-    def copy(self, exchange: RequestRecord) -> None:
+    def copy(self, exchange: Exchange) -> None:
         """Send the mirrored copies of a request that is about to be forwarded."""
-        assert isinstance(exchange, Exchange)
         if self.router.routing is not None:
             self.router.routing.copy(exchange)
 
@@ -250,6 +249,6 @@ class HttpAcceptor(BaseAcceptor):
         """Return the Unix time, for exchanges, which have no clock of their own."""
         return time.time()
 
-    def finished(self, exchange: RequestRecord) -> None:
+    def finished(self, exchange: Exchange) -> None:
         """Record a finished exchange."""
         self.stats.record_request(exchange)

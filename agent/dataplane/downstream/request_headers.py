@@ -8,9 +8,9 @@ from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.stats import ListenerStats
 from mesh.http.head import Headers, RequestHead
 from mesh.proxy.client_cert import Edit, compile_edit, without
-from mesh.proxy.grpc_call import CONNECT_TIMEOUT, EXPECTED_TIMEOUT, TIMEOUT, deadline_s, plan_of_call
+from mesh.proxy.grpc_call import CONNECT_TIMEOUT, EXPECTED_TIMEOUT, TIMEOUT, deadline_s
 from mesh.proxy.grpc_status import is_grpc
-from mesh.proxy.interfaces import Plan
+from mesh.proxy.http_exchange import Plan, plan_of_call
 from mesh.proxy.retry import OVERRIDE_HEADERS
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.proxy.trace_context import TRACE_HEADERS, TraceContext

@@ -14,7 +14,7 @@ from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls, PlainTransport, Transport
 from mesh.http.head import RequestHead
 from mesh.proxy.host_counts import Row, no_rows
-from mesh.proxy.interfaces import Plan
+from mesh.proxy.http_exchange import Plan
 from mesh.proxy.liveness import keepalive_of
 from mesh.proxy.pool import LOCAL_IDLE_TIMEOUT_S
 from mesh.proxy.port_selection import alpn_protocols

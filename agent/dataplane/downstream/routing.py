@@ -18,8 +18,7 @@ from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.access_log.times import milliseconds
 from mesh.proxy.forwarded import without_internal
 from mesh.proxy.host_counts import Row, no_rows
-from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Plan, RequestRecord, ResponseFilter
+from mesh.proxy.http_exchange import Exchange, Plan, ResponseFilter
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.replies import (
     EDGE_NO_HOST,
@@ -36,7 +35,7 @@ _SERVICE_TIME: Final = b"x-envoy-upstream-service-time"
 _SERVICE_TIMES: Final[tuple[Headers, ...]] = tuple(((_SERVICE_TIME, b"%d" % value),) for value in range(256))
 
 
-def with_times(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
+def with_times(exchange: Exchange, head: ResponseHead) -> ResponseHead:
     """Add x-envoy-upstream-service-time to a response, and Date if it has none (RFC 9110 section 6.6.1).
 
     The service time is the milliseconds from the end of the request to the response headers, as in Envoy.
@@ -56,7 +55,7 @@ def with_times(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
     return head.with_headers(headers)
 
 
-def for_outside(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
+def for_outside(exchange: Exchange, head: ResponseHead) -> ResponseHead:
     """Remove the mesh's internal headers from a response, and add Date if it has none (RFC 9110 section 6.6.1)."""
     headers = without_internal(head.headers)
     if first_value(headers, b"date") is None:
@@ -68,7 +67,7 @@ def with_cookies(dress: ResponseFilter | None, cookies: tuple[bytes, ...]) -> Re
     """Return a response filter that also sets the cookies of hash policies, for session affinity."""
     added = tuple((b"set-cookie", cookie) for cookie in cookies)
 
-    def add_cookies(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
+    def add_cookies(exchange: Exchange, head: ResponseHead) -> ResponseHead:
         head = head.with_headers(head.headers + added)
         return head if dress is None else dress(exchange, head)
 
@@ -79,7 +78,7 @@ def add_hooks(plan: Plan, call: Call, *, first: bool) -> None:
     """Make a plan run the response hooks of a call's filters, either `first` or after those that it has."""
     head_filter, body_filter = plan.dress, plan.filter_body
 
-    def filter_head(exchange: RequestRecord, head: ResponseHead) -> ResponseHead:
+    def filter_head(exchange: Exchange, head: ResponseHead) -> ResponseHead:
         call.forwarded, call.upstream_host = exchange.forwarded, exchange.endpoint_host
         if head_filter is None:
             return call.response_head(head)

@@ -13,7 +13,7 @@ from agent.dataplane.upstream.target import PooledTarget
 from mesh.model.destinations import caller_label, remote_label, split_label
 from mesh.proxy.access_log.connection import LoggedConnection
 from mesh.proxy.grpc_status import status_of_call
-from mesh.proxy.interfaces import RequestRecord
+from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.trace_context import TraceContext
 from mesh.proxyconfig.listener import ListenerConfig, StatsConfig
@@ -53,7 +53,7 @@ def target_labels(config: StatsConfig, target: TargetConfig, *, is_application: 
     }
 
 
-def _count(metrics: TargetMetrics, exchange: RequestRecord, latency_ms: float, bucket: int) -> None:
+def _count(metrics: TargetMetrics, exchange: Exchange, latency_ms: float, bucket: int) -> None:
     """Count the outcome of a request to or from another cluster."""
     kind = exchange.status // 100
     metrics.classes[kind] += 1
@@ -108,7 +108,7 @@ class ListenerStats:
         if self.tap is not None:
             self.tap(record, ended_at)
 
-    def record_request(self, exchange: RequestRecord) -> None:
+    def record_request(self, exchange: Exchange) -> None:
         """Count, log and trace a finished request."""
         ended_at = self._reactor.time()
         latency_ms = (ended_at - exchange.started_at) * 1000.0

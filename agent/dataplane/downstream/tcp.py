@@ -5,8 +5,8 @@ import socket
 from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Accepted, Client
+from agent.dataplane.io.connection import NEVER
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.timed import NEVER
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.records import RECORDS_BYTES_MAX
 from agent.dataplane.tls.sniffer import TLS_RECORD

@@ -6,19 +6,29 @@ import os
 import socket
 import ssl
 import struct
+from collections.abc import Callable
 from typing import Final
 
 from agent.dataplane.io.flow import Flow
 from agent.dataplane.io.peer_monitor import PEER_TIMED_OUT, PeerMonitor
 from agent.dataplane.io.pipe import PASSED_BYTES_MAX, Pipe
-from agent.dataplane.io.reactor import HANG_UP, READABLE, WRITABLE, Reactor
+from agent.dataplane.io.reactor import HANG_UP, READABLE, WRITABLE, Reactor, Timer
 from agent.dataplane.io.sockets import is_loopback
-from agent.dataplane.io.timed import NEVER
-from agent.dataplane.io.watched import READ_BYTES_FIRST, Watched
 from agent.dataplane.tls import records as tls_records
 from agent.dataplane.tls.records import sealed
 from mesh.proxy.liveness import Keepalive
 
+SocketAddress = tuple[str, int] | tuple[str, int, int, int]  # IPv4 and IPv6, as in the socket module
+
+NEVER: Final = float("inf")  # a constant, because `float("inf")` parses its string on every call
+DEADLINE_STEP_S: Final = 30.0  # a later deadline is rechecked after this, which keeps the reactor's timers few
+READ_BYTES: Final = 128 * 1024  # per read, so that one busy connection cannot starve the rest
+READ_BYTES_FIRST: Final = 16 * 1024  # until the data has proved cheap to process
+READ_BYTES_MIN: Final = 4 * 1024  # if the data is expensive to process
+# bytes per ordinary event's time, below which reads shrink; bodies need a tenth of that time, tiny chunks double
+EVENT_BYTES: Final = 1000
+SHARE: Final = 1 / 100  # of the worker's time for long events; a connection that takes more is deprioritized
+SHARE_EVENTS: Final = 75  # burst allowance in ordinary events, enough for a first request and its connections
 WRITE_BYTES_HIGH: Final = 256 * 1024  # above this, the producer for this connection stops reading
 WRITE_BYTES_LOW: Final = 64 * 1024  # below this, it resumes
 HANDSHAKE_TIMEOUT_S: Final = 10.0
@@ -33,17 +43,32 @@ _buffer: Final = tls_records.received  # one per process: filled and copied out 
 _pipe: Final = Pipe()
 
 
-class Connection(Watched):
+class Connection:
     """The base class of connections. Subclasses override the callbacks at the end, which must not block."""
 
     __slots__ = (
-        "_close_when_flushed", "_connecting", "_discarded_bytes", "_discarding", "_flow", "_handshaking", "_held",
-        "_just_opened", "_linger", "_out", "_out_bytes", "_paused", "_shut", "_was_reset", "heard", "monitor",
-        "number", "passed_bytes_max", "saw_eof", "write_blocked",
+        "_armed_at", "_close_when_flushed", "_connecting", "_discarded_bytes", "_discarding", "_flow", "_full_bytes",
+        "_handshaking", "_held", "_interest", "_just_opened", "_linger", "_local_address", "_out", "_out_bytes",
+        "_paid_at", "_paused", "_read_bytes", "_shut", "_suspended", "_timer", "_was_reset", "closed", "deadline",
+        "descriptor", "heard", "monitor", "number", "passed_bytes_max", "reactor", "saw_eof", "sock", "tls",
+        "write_blocked",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket) -> None:
-        super().__init__(reactor, sock)
+        self.reactor = reactor
+        self.sock = sock
+        self._local_address = ""  # cached, because logs read it for each request
+        self.tls: ssl.SSLObject | None = None  # None on a plain connection
+        self.deadline = NEVER
+        self._armed_at = NEVER
+        self._timer: Timer | None = None
+        self.descriptor = sock.fileno()
+        self.closed = False
+        self._interest = READABLE
+        self._suspended = False
+        self._read_bytes = READ_BYTES_FIRST  # the current read size
+        self._full_bytes = 0  # the size of the last read if it filled the buffer, otherwise 0
+        self._paid_at = 0.0  # the time at which the long events so far fit within its share
         self.number = reactor.next_number()
         self.heard = False  # the peer has sent part of a TLS handshake
         self.passed_bytes_max = PASSED_BYTES_MAX  # the read size for `reader_of` when the bytes cannot be spliced
@@ -119,6 +144,74 @@ class Connection(Watched):
         self.reset_on_close()  # else the kernel would keep retransmitting
         self._lose(PEER_TIMED_OUT)
 
+    # ---- addresses and TLS details, which may be empty once the peer is gone
+
+    @property
+    def local_address(self) -> str:
+        """Return the local address and port."""
+        if not self._local_address:
+            self._local_address = _address_of(self.sock.getsockname)
+        return self._local_address
+
+    @property
+    def remote_address(self) -> str:
+        """Return the peer's address and port."""
+        return _address_of(self.sock.getpeername)
+
+    @property
+    def tls_version(self) -> str:
+        """Return the TLS version, such as `TLSv1.3`, or "" for plaintext."""
+        return (self.tls.version() or "") if self.tls is not None else ""
+
+    @property
+    def tls_cipher(self) -> str:
+        """Return OpenSSL's name of the cipher suite, or "" for plaintext."""
+        cipher = self.tls.cipher() if self.tls is not None else None
+        return cipher[0] if cipher is not None else ""
+
+    @property
+    def peer_uri_san(self) -> str:
+        """Return the URI SANs of the peer's certificate, joined by commas."""
+        try:
+            certificate = self.tls.getpeercert() if self.tls is not None else None
+        except ValueError:  # the handshake did not complete
+            certificate = None
+        names: object = (certificate or {}).get("subjectAltName", ())
+        assert isinstance(names, tuple)
+        return ",".join([value for kind, value in names if kind == "URI"])
+
+    # ---- the deadline
+
+    def set_deadline(self, deadline: float) -> None:
+        """Set the deadline. The timer is rescheduled only if the deadline is earlier than the timer.
+
+        To postpone the deadline on every event, assign to `deadline`.
+        """
+        self.deadline = deadline
+        if deadline < self._armed_at:
+            self._arm()
+
+    def _arm(self) -> None:
+        self._armed_at = min(self.deadline, self.reactor.now + DEADLINE_STEP_S)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self.reactor.call_at(self._armed_at, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        self._timer = None
+        self._armed_at = NEVER
+        if self.reactor.now >= self.deadline:
+            self.deadline = NEVER
+            self.time_is_up()
+        elif self.deadline != NEVER:
+            self._arm()
+
+    def _cancel_deadline(self) -> None:
+        """Cancel the timer, which would otherwise keep the connection in memory until it fires."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
     def time_is_up(self) -> None:
         """Handle the deadline of a flush, a linger or a handshake, or else call `deadline_passed`."""
         if self._close_when_flushed or self._discarding:
@@ -152,13 +245,6 @@ class Connection(Watched):
             else:
                 self._read()
 
-    def took_long(self, seconds: float) -> None:
-        """Charge a long event to the connection, unless it is part of connection setup."""
-        if self._handshaking or self._just_opened:
-            self._just_opened = False  # every connection has one, and it already waited as a newcomer
-            return
-        super().took_long(seconds)
-
     def fault(self, error: Exception) -> None:
         """Fail the connection, because one of its callbacks raised an exception."""
         if not self.closed:
@@ -186,6 +272,54 @@ class Connection(Watched):
         self._connecting = False
         self._set_interest(READABLE)
         self.connected()
+
+    def _set_interest(self, interest: int) -> None:
+        if interest != self._interest:
+            self._interest = interest
+            self._report_anew()
+
+    def _suspend(self) -> None:
+        """Stop all events, including hang-ups."""
+        if not (self._suspended or self.closed):
+            self._suspended = True
+            self.reactor.suspend(self.descriptor)
+
+    def _report_anew(self) -> None:
+        """Register the event mask again, which makes the reactor recheck the socket's readiness."""
+        if not (self._suspended or self.closed):
+            self.reactor.modify(self.descriptor, self._interest)
+
+    # ---- fair scheduling: the read size, and when the socket moves to the costly lane
+
+    def took_long(self, seconds: float) -> None:
+        """Charge a long event: shrink the read size if the data was expensive, and enforce the connection's share."""
+        if self._handshaking or self._just_opened:
+            self._just_opened = False  # every connection's setup has one, and it already waited as a newcomer
+            return
+        if seconds * EVENT_BYTES > self.reactor.usual_s * self._full_bytes > 0.0:
+            self._read_bytes = max(READ_BYTES_MIN, self._read_bytes // 2)
+        now = self.reactor.now
+        self._paid_at = max(self._paid_at, now) + seconds / SHARE
+        if self._paid_at - now > SHARE_EVENTS * self.reactor.usual_s / SHARE:
+            self._let_others_go_first()
+
+    def _read_was_full(self, began: float) -> None:
+        """Double the read size after a full read, if that read was processed quickly."""
+        if self._read_bytes > READ_BYTES_FIRST:  # the previous read was full too, so many more may follow
+            self._let_others_go_first()
+        if (self.reactor.time() - began) * EVENT_BYTES <= self.reactor.usual_s * self._full_bytes:
+            self._read_bytes = min(READ_BYTES, self._read_bytes * 2)  # otherwise `took_long` decides by CPU time
+
+    def _let_others_go_first(self) -> None:
+        """Move the socket to the costly lane until several consecutive events are quick."""
+        if not (self.closed or self._suspended):
+            self.reactor.register_costly(self.descriptor, self._interest)
+
+    def forgive(self) -> None:
+        """Restore normal priority, and at least the initial read size."""
+        self._read_bytes = max(self._read_bytes, READ_BYTES_FIRST)
+        if not (self.closed or self._suspended):
+            self.reactor.leave_lane(self.descriptor)
 
     # ---- reading
 
@@ -589,6 +723,19 @@ class Connection(Watched):
 
     def finished(self) -> None:
         """Handle the socket's closing, for any reason. Called exactly once. Use it for statistics, not decisions."""
+
+
+def _address_of(ask: Callable[[], SocketAddress]) -> str:
+    try:
+        return shown_address(ask()[:2])
+    except OSError:
+        return ""
+
+
+def shown_address(address: tuple[str, int]) -> str:
+    """Format an address as `10.0.0.1:80` or `[::1]:80`."""
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def probe_hosts(reactor: Reactor, addresses: tuple[str, ...]) -> None:

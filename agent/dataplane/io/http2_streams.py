@@ -2,9 +2,8 @@
 
 from abc import ABC, abstractmethod
 
-from agent.dataplane.io.connection import WRITE_BYTES_LOW, Connection
+from agent.dataplane.io.connection import NEVER, WRITE_BYTES_LOW, Connection
 from agent.dataplane.io.stalled_streams import StreamHolder
-from agent.dataplane.io.timed import NEVER
 from mesh.http.head import Headers
 from mesh.http2.frames import ENHANCE_YOUR_CALM
 from mesh.http2.receiver import Receiver

@@ -8,7 +8,7 @@ import socket
 from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Client
-from agent.dataplane.io.ends import SocketAddress
+from agent.dataplane.io.connection import SocketAddress
 from agent.dataplane.io.reactor import READABLE, Reactor
 from agent.dataplane.io.sockets import BACKLOG, listen
 from agent.dataplane.telemetry.metrics import ListenerMetrics

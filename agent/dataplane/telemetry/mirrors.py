@@ -9,7 +9,6 @@ from agent.dataplane.upstream.target import PooledTarget
 from mesh.filters.mirror.filter import IN_FLIGHT_MAX, start_mirror
 from mesh.http.head import Headers
 from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import RequestRecord
 
 
 class SideRequests:
@@ -24,10 +23,10 @@ class SideRequests:
         """Return the Unix time in seconds."""
         return time.time()
 
-    def copy(self, exchange: RequestRecord) -> None:
+    def copy(self, exchange: Exchange) -> None:
         """Do nothing, because such a request has no route and is never mirrored."""
 
-    def finished(self, copy: RequestRecord) -> None:
+    def finished(self, copy: Exchange) -> None:
         """Record a finished request in its target's metrics only."""
         target = copy.plan.target
         if copy.attempts and isinstance(target, PooledTarget):
@@ -54,7 +53,7 @@ class Mirrors(SideRequests):
         if not copy.done:
             original.mirrors += (copy,)
 
-    def finished(self, copy: RequestRecord) -> None:
+    def finished(self, copy: Exchange) -> None:
         """Record a finished copy."""
         self.in_flight -= 1
         super().finished(copy)

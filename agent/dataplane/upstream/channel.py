@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 from agent.dataplane.downstream.http1_session import Http1Session
 from agent.dataplane.downstream.http_accepted import HttpAccepted
+from agent.dataplane.io.connection import NEVER
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.timed import NEVER
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
 from mesh.http.h1 import END, ClientConnection, Rejected, ResponseEvent, Trailers

@@ -3,12 +3,11 @@
 import socket
 from typing import Final
 
-from agent.dataplane.io.connection import Connection
+from agent.dataplane.io.connection import NEVER, Connection
 from agent.dataplane.io.namespaces import IPV4, IPV6, Namespace, Waiter
 from agent.dataplane.io.peer_monitor import set_keepalive
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.sockets import leave_unpaced
-from agent.dataplane.io.timed import NEVER
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls
 from agent.net.key_exchange import quick_curve

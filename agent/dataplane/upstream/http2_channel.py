@@ -4,9 +4,9 @@ import socket
 from abc import ABC, abstractmethod
 from typing import Final
 
+from agent.dataplane.io.connection import NEVER
 from agent.dataplane.io.http2_streams import Link, StreamEnd
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.timed import NEVER
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_pings import Pinger

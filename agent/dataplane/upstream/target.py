@@ -21,7 +21,8 @@ from mesh.proxy.external_match import host_in
 from mesh.proxy.failover import Suspension, next_candidates, spare_attempts
 from mesh.proxy.hashing import RequestHash, compile_request_hash
 from mesh.proxy.host_counts import Row
-from mesh.proxy.interfaces import Attempt, Channel, RequestRecord
+from mesh.proxy.http_exchange import Exchange
+from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.outlier import OutlierDetector, OutlierRecord
 from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.probation import ProbationGate
@@ -295,7 +296,7 @@ class PooledTarget(TargetBase):
             self.suspension_changed(endpoint.suspension.ends_at)
         return endpoint
 
-    def acquire(self, attempt: Attempt, exchange: RequestRecord) -> None:
+    def acquire(self, attempt: Attempt, exchange: Exchange) -> None:
         """Choose an endpoint and get a channel for the attempt, or reject the attempt with a local reply."""
         now = self.reactor.now
         tried = exchange.tried
@@ -341,7 +342,7 @@ class PooledTarget(TargetBase):
         if breaker.tight:
             breaker.tell()
 
-    def _without_candidates(self, attempt: Attempt, exchange: RequestRecord) -> PooledEndpoint | None:
+    def _without_candidates(self, attempt: Attempt, exchange: Exchange) -> PooledEndpoint | None:
         """Return a dynamic target's endpoint for the request. Otherwise reject the attempt, or resume it later."""
         dynamic = self.dynamic
         if dynamic is None:
@@ -358,7 +359,7 @@ class PooledTarget(TargetBase):
             dynamic.await_address(host, lambda: self._resume(attempt, exchange))
         return None
 
-    def _resume(self, attempt: Attempt, exchange: RequestRecord) -> None:
+    def _resume(self, attempt: Attempt, exchange: Exchange) -> None:
         if attempt in self._resolving:
             self._resolving.remove(attempt)
             if not attempt.done:

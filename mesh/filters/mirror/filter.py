@@ -12,8 +12,8 @@ from mesh.filters.base import Call, HttpFilter
 from mesh.filters.faults.filter import is_drawn
 from mesh.filters.mirror import Mirror
 from mesh.http.head import Headers, RequestHead, ResponseHead
-from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Clock, Dispatcher, Plan, Target
+from mesh.proxy.http_exchange import Dispatcher, Exchange, Plan, Target
+from mesh.proxy.interfaces import Clock
 from mesh.proxy.relay import Relay
 
 IN_FLIGHT_MAX = 256  # mirrored requests per listener; further requests are not mirrored

@@ -12,7 +12,7 @@ from mesh.proxy.access_log.record import Line, LoggedExchange
 from mesh.proxy.access_log.text import as_text, decimal, escaped, json_text, json_value
 from mesh.proxy.access_log.times import Stamp, milliseconds, service_time_ms
 from mesh.proxy.access_log.values import response_code_details
-from mesh.proxy.interfaces import RequestRecord
+from mesh.proxy.http_exchange import Exchange
 
 MEMBERS_MAX: Final = 4096  # entries in each cache of JSON members; a full cache is cleared
 MEMBERS_BYTES_MAX: Final = 512  # per cache entry, because peers control the length
@@ -116,7 +116,7 @@ def consul_line(of_others: Line) -> Line:
     asked, answered, agents, fars, nears = _Known(), _Known(), _Known(), _Known(), _Known()
 
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
-        if not isinstance(exchange, RequestRecord):  # compiled code reads its fields ten times faster
+        if not isinstance(exchange, Exchange):  # compiled code reads its fields ten times faster
             return of_others(exchange, ended_at, offset_s)
         head = exchange.forwarded
         method, authority = head.method, head.authority

@@ -9,8 +9,7 @@ import trio
 
 from agent.dataplane.downstream.http1_session import HELD_BYTES_MAX
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.io.connection import FLUSH_TIMEOUT_S, LINGER_TIMEOUT_S, WRITE_BYTES_HIGH, Connection
-from agent.dataplane.io.watched import READ_BYTES
+from agent.dataplane.io.connection import FLUSH_TIMEOUT_S, LINGER_TIMEOUT_S, READ_BYTES, WRITE_BYTES_HIGH, Connection
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.agent.dataplane.own_sidecars import all_closed, at_rest, until_end

@@ -6,9 +6,8 @@ import ssl
 import pytest
 import trio
 
-from agent.dataplane.io.connection import Connection
+from agent.dataplane.io.connection import READ_BYTES, READ_BYTES_MIN, Connection
 from agent.dataplane.io.reactor import LANE_TURN_EVENTS, READABLE, SHORT_TURN_EVENTS, Reactor
-from agent.dataplane.io.watched import READ_BYTES, READ_BYTES_MIN
 from agent.dataplane.tls.contexts import client_context, server_context
 from tests.support.agents.workers import Authority
 

@@ -7,8 +7,7 @@ import pytest
 import trio
 
 from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S
-from agent.dataplane.io.connection import WRITE_BYTES_HIGH
-from agent.dataplane.io.watched import READ_BYTES
+from agent.dataplane.io.connection import READ_BYTES, WRITE_BYTES_HIGH
 from mesh.http2 import frames
 from mesh.http2.frames import CANCEL, NO_ERROR, frame_head, settings_frame
 from mesh.http2.multiplexer import ClientMultiplexer

@@ -13,8 +13,7 @@ from collections.abc import Callable
 
 from mesh.http.h1 import ClientConnection, ServerConnection
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Plan
+from mesh.proxy.http_exchange import Exchange, Plan
 
 OK = ResponseHead(200, (), 2)
 

@@ -3,8 +3,8 @@
 import pytest
 
 from mesh.http.head import RequestHead
-from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, deadline_s, plan_of_call, read_timeout_s, write_timeout
-from mesh.proxy.interfaces import Plan
+from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, deadline_s, read_timeout_s, write_timeout
+from mesh.proxy.http_exchange import Plan, plan_of_call
 
 
 @pytest.mark.parametrize(
