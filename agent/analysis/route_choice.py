@@ -23,7 +23,7 @@ from mesh.proxy.description import (
     tcp_action_in_words,
 )
 from mesh.proxy.replies import NO_ROUTE
-from mesh.proxy.router import Route, Router, rewritten
+from mesh.proxy.route_matching import Route, Router, rewritten
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 from mesh.traffic.tcp_route import rule_for, rules_for_caller

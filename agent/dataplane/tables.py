@@ -34,7 +34,7 @@ from mesh.errors import ConfigError
 from mesh.proxy.description import Description, Refusal
 from mesh.proxy.host_counts import HostCounts, Row
 from mesh.proxy.resources import ListenerKey, ServedListener, listener_changes, listeners
-from mesh.proxy.router import compile_routes
+from mesh.proxy.route_matching import compile_routes
 from mesh.proxy.sidecar_config import (
     InboundListener,
     OutboundListener,

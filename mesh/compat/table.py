@@ -153,6 +153,8 @@ MOVED_MODULES: dict[str, str] = {
     "agent.dataplane.channel": "agent.dataplane.upstream.channel",
     "agent.dataplane.connection": "agent.dataplane.io.connection",
     "agent.dataplane.dialed": "agent.dataplane.upstream.dialed",
+    "agent.dataplane.downstream.router": "agent.dataplane.downstream.target_selection",
+    "agent.dataplane.downstream.routing": "agent.dataplane.downstream.request_planning",
     "agent.dataplane.endpoint": "agent.dataplane.upstream.endpoint",
     "agent.dataplane.ends": "agent.dataplane.io.connection",
     "agent.dataplane.exposition": "agent.dataplane.telemetry.exposition",
@@ -184,7 +186,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.dataplane.pipe": "agent.dataplane.io.pipe",
     "agent.dataplane.pooled_endpoint": "agent.dataplane.upstream.pooled_endpoint",
     "agent.dataplane.reactor": "agent.dataplane.io.reactor",
-    "agent.dataplane.routing": "agent.dataplane.downstream.routing",
+    "agent.dataplane.routing": "agent.dataplane.downstream.request_planning",
     "agent.dataplane.signals": "agent.dataplane.telemetry.signals",
     "agent.dataplane.sniffer": "agent.dataplane.tls.sniffer",
     "agent.dataplane.sockets": "agent.dataplane.io.sockets",
@@ -267,6 +269,7 @@ MOVED_MODULES: dict[str, str] = {
     "mesh.proxy.own_try": "mesh.proxy.http_exchange",
     "mesh.proxy.parties": "mesh.proxy.interfaces",
     "mesh.proxy.retry_attempts": "mesh.proxy.http_exchange",
+    "mesh.proxy.router": "mesh.proxy.route_matching",
     "mesh.proxy.unreached": "mesh.proxy.app_unreachable",
     "mesh.resources.authorization": "mesh.resources.istio.authorization",
     "mesh.resources.destination_rule": "mesh.resources.istio.destination_rule",
@@ -332,7 +335,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "HELD_BYTES_MAX": "agent.dataplane.downstream.http1_session:HELD_BYTES_MAX",
     },
     "agent.dataplane.downstream.http_acceptor": {"Metadata": "mesh.proxyconfig.listener:Metadata"},
-    "agent.dataplane.downstream.routing": {
+    "agent.dataplane.downstream.request_planning": {
         "Dress": "mesh.proxy.http_exchange:ResponseFilter",
         "rate_limited": "mesh.filters.rate_limit.filter:rate_limited",
     },
@@ -352,7 +355,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Watched": "agent.dataplane.io.connection:Connection",
     },
     "agent.dataplane.outbound": {
-        "NewTarget": "agent.dataplane.downstream.router:NewTarget",
+        "NewTarget": "agent.dataplane.downstream.target_selection:NewTarget",
         "OutboundHttp": "agent.dataplane.downstream.http_acceptor:HttpAcceptor",
         "OutboundTcp": "agent.dataplane.downstream.tcp_acceptor:TcpAcceptor",
     },

@@ -21,7 +21,7 @@ from mesh.filters.mirror.envoy import mirror_policy
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.conditions import Listener, decide
-from mesh.proxy.router import normalized_match
+from mesh.proxy.route_matching import normalized_match
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.effective import forward_all
 from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, VirtualHost, WeightedTarget

@@ -16,7 +16,7 @@ from mesh.filters.headers.filter import ResponseHeaderFilter
 from mesh.filters.mirror.filter import MirrorFilter
 from mesh.filters.rate_limit.filter import RateLimitFilter
 from mesh.proxy.rate_limit import TokenBucket
-from mesh.proxy.router import Route
+from mesh.proxy.route_matching import Route
 
 Filters = tuple[HttpFilter, ...]
 

@@ -56,7 +56,7 @@ from mesh.proxy.retry import (
     lost_keepalive_race,
     retry_verdict,
 )
-from mesh.proxy.router import Route, RouteTarget
+from mesh.proxy.route_matching import Route, RouteTarget
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 
 _NEVER: Final = float("inf")

@@ -12,7 +12,7 @@ from mesh.errors import ConfigError
 from mesh.proxy.balancing import check_policy
 from mesh.proxy.hashing import compile_request_hash
 from mesh.proxy.retry import compile_retry
-from mesh.proxy.router import compile_routes
+from mesh.proxy.route_matching import compile_routes
 from mesh.proxy.server_names import is_server_name
 from mesh.proxy.sidecar_config import (
     LOCAL_APPLICATION,

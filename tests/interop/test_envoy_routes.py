@@ -4,7 +4,7 @@ import os
 import random
 
 from mesh.model.matching import compile_headers
-from mesh.proxy.router import Router
+from mesh.proxy.route_matching import Router
 from mesh.traffic.consul import header_matches
 from mesh.traffic.fields import Table
 from tests.interop.envoy_rbac import header_of

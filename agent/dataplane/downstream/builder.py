@@ -7,8 +7,8 @@ from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.downstream_tls import DownstreamTls, MeshTls
 from agent.dataplane.downstream.gateway_tls import GatewayTls
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
-from agent.dataplane.downstream.router import HttpRouter, Rows, TcpRouter
 from agent.dataplane.downstream.stats import ListenerStats, target_labels
+from agent.dataplane.downstream.target_selection import HttpRouter, Rows, TcpRouter
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.downstream.transparent import TransparentAcceptor
 from agent.dataplane.io.namespaces import Namespace

@@ -15,9 +15,9 @@ from agent.dataplane.downstream.edge import Edge
 from agent.dataplane.downstream.first_bytes import FirstBytes
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.request_headers import RequestHeaders
-from agent.dataplane.downstream.router import HttpRouter
-from agent.dataplane.downstream.routing import add_hooks, with_cookies
+from agent.dataplane.downstream.request_planning import add_hooks, with_cookies
 from agent.dataplane.downstream.stats import ListenerStats
+from agent.dataplane.downstream.target_selection import HttpRouter
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.target import PooledTarget

@@ -7,8 +7,8 @@ from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.downstream.acceptor import BaseAcceptor
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
-from agent.dataplane.downstream.router import TcpRouter
 from agent.dataplane.downstream.stats import ListenerStats
+from agent.dataplane.downstream.target_selection import TcpRouter
 from agent.dataplane.downstream.tcp import TcpAccepted
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity

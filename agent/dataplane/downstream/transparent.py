@@ -20,8 +20,8 @@ from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.host_sniffer import HostSniffer
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
-from agent.dataplane.downstream.router import TcpRouter
 from agent.dataplane.downstream.stats import ListenerStats
+from agent.dataplane.downstream.target_selection import TcpRouter
 from agent.dataplane.downstream.tcp import TcpAccepted
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.io.listener import admit

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from agent.dataplane.control import Describe
-from agent.dataplane.downstream.router import STARTED_TARGETS_MAX
+from agent.dataplane.downstream.target_selection import STARTED_TARGETS_MAX
 from mesh.jwt.rules import TokenRule
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, TerminatedTls

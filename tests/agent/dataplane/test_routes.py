@@ -8,7 +8,7 @@ import trio
 
 from mesh.errors import ConfigError
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
-from mesh.proxy.router import compile_routes
+from mesh.proxy.route_matching import compile_routes
 from mesh.traffic.policy import HashPolicy, LoadBalancing, RateLimit, RetryPolicy, Timeouts
 from mesh.traffic.route import (
     Abort,

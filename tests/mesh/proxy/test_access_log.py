@@ -25,7 +25,7 @@ from mesh.proxy.access_log.formats import (
 from mesh.proxy.access_log.record import Surroundings
 from mesh.proxy.access_log.usual import envoy_line
 from mesh.proxy.http_exchange import Exchange, Plan
-from mesh.proxy.router import Route
+from mesh.proxy.route_matching import Route
 from mesh.traffic.route import Forward, Rule, WeightedTarget
 
 SURROUNDINGS = Surroundings("host-1", {"REGION": "eu"})

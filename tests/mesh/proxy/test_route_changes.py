@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.resources import difference, merged
-from mesh.proxy.router import Router
+from mesh.proxy.route_matching import Router
 from mesh.proxy.sidecar_config import (
     ConfigChange,
     FilterChain,

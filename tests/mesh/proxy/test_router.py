@@ -8,7 +8,7 @@ from mesh.errors import ConfigError
 from mesh.filters.headers.edits import EditContext
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.proxy.router import HOSTS_REMEMBERED_MAX, Router, compile_routes, rewritten
+from mesh.proxy.route_matching import HOSTS_REMEMBERED_MAX, Router, compile_routes, rewritten
 from mesh.traffic.policy import Timeouts
 from mesh.traffic.route import (
     DirectResponse,

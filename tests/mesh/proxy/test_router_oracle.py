@@ -5,7 +5,7 @@ import random
 
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy import route_index
-from mesh.proxy.router import Router
+from mesh.proxy.route_matching import Router
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 from tests.support.sidecars.routing_cases import PORT, SCHEME, make_case, make_table, oracle
 

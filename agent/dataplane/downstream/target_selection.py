@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.downstream.routing import Routing, for_outside, with_times
+from agent.dataplane.downstream.request_planning import Routing, for_outside, with_times
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.endpoint import Endpoint, key_of
@@ -20,7 +20,7 @@ from mesh.proxy.pool import LOCAL_IDLE_TIMEOUT_S
 from mesh.proxy.port_selection import alpn_protocols
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.replies import Reply
-from mesh.proxy.router import Router, compile_routes
+from mesh.proxy.route_matching import Router, compile_routes
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.sni_index import SniIndex
 from mesh.proxyconfig.listener import NO_TARGET, ListenerConfig, Metadata

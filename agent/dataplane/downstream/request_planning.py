@@ -27,7 +27,7 @@ from mesh.proxy.replies import (
     NO_TARGET,
     Reply,
 )
-from mesh.proxy.router import Route, Router, RouteTarget, rewritten
+from mesh.proxy.route_matching import Route, Router, RouteTarget, rewritten
 from mesh.traffic.route import Rule
 
 _HOSTNAME: Final = socket.gethostname()
