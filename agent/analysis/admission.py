@@ -7,9 +7,9 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.analysis.decision_text import decision_reason
-from agent.analysis.filters import filtered
+from agent.analysis.filters import config_of, connection_verdict, filtered
 from agent.net.addresses import LOOPBACK
-from mesh.authz import Policy, Verdict
+from mesh.authz import Verdict
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead
@@ -21,10 +21,9 @@ from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.intention import Intention
 from mesh.model.remotes import RemoteCluster
 from mesh.names import ServiceRef
-from mesh.proxy.sidecar_config import InboundListener
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
-from mesh.proxyconfig.listener import authorization_config
+from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 from mesh.proxyconfig.proxy_defaults import with_defaults
 
 BY_DEFAULT = "the default policy (no intention matches)"
@@ -90,7 +89,9 @@ class InboundSidecar:
         issuers = token_issuers(facts, inbound, [])
         ports = with_tokens(facts, self._proxy, inbound, issuers, []).ports
         listener = next((one for one in ports if one.port_name == self._port_name), ports[0])
-        return _Rendered(listener, issuers)
+        config = config_of(listener, self._service, ext_authz=facts.config.policies.ext_authz)
+        assert config.authorization is not None
+        return _Rendered(config, config.authorization, issuers)
 
     @property
     def protocol(self) -> str:
@@ -113,7 +114,7 @@ class InboundSidecar:
             return self._decide_connection(caller, rendered), ""
         head = head.copy()
         try:
-            head.path = normalize_path(head.path, rendered.listener.path_policy)
+            head.path = normalize_path(head.path, rendered.listener.http.path_policy)
         except ProtocolError as error:
             return Admission(400, f"path normalization: {error}", f"path normalization failed ({error})"), ""
         except PathRedirect as redirect:
@@ -124,7 +125,7 @@ class InboundSidecar:
 
     def _decide_connection(self, caller: ServiceRef, rendered: "_Rendered") -> Admission:
         facts, listener = self._facts, rendered.listener
-        verdict = self._policy(listener).connection(caller)
+        verdict = connection_verdict(rendered.rules, caller)
         default_port = self._proxy.local_service_port or _ANY_PORT
         unverifiable = unverifiable_ports(facts.config, facts.workload, self._proxy, default_port)
         if not verdict.allowed and listener.port_name in unverifiable:
@@ -135,24 +136,13 @@ class InboundSidecar:
     async def _decide_request(
         self, caller: ServiceRef, head: RequestHead, rendered: "_Rendered", fetchable: Container[KeySource]
     ) -> Admission:
-        listener = rendered.listener
-        config = authorization_config(self._service, listener, self._facts.config.policies.ext_authz)
-        call, failures = await filtered(config, caller, head, rendered.issuers, fetchable)
+        call, failures = await filtered(rendered.rules, caller, head, rendered.issuers, fetchable)
         rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return rejection
         assert call.verdict is not None
         decision = self._described(call.verdict, caller)
         return decision.with_remark("; ".join(call.notes) if decision.status == 200 else problem)
-
-    def _policy(self, listener: InboundListener) -> Policy:
-        return Policy(
-            listener.intentions,
-            default_allow=listener.default_allow,
-            service=self._service,
-            http=listener.protocol == "http",
-            audit=listener.audit,
-        )
 
     def _described(self, verdict: Verdict, caller: ServiceRef) -> Admission:
         by = verdict.rule or BY_DEFAULT
@@ -163,9 +153,10 @@ class InboundSidecar:
 
 
 class _Rendered(NamedTuple):
-    """The listener of one port, and its sidecar's JWT issuers."""
+    """The listener of one port, its rules, and its sidecar's JWT issuers."""
 
-    listener: InboundListener
+    listener: ListenerConfig
+    rules: AuthorizationConfig
     issuers: tuple[Provider, ...]
 
 

@@ -12,10 +12,11 @@ from agent.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intention
 from agent.analysis.called_port import CalledPort
 from agent.analysis.caller import Caller, find_caller
 from agent.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
+from agent.analysis.filters import config_of
 from agent.analysis.located import Located
 from agent.analysis.remote_calls import RemoteCalls
 from agent.analysis.remote_hops import RemotePath
-from agent.analysis.route_choice import LocalResponse, OutboundSidecar, RouteChoice, Share, SkippedRule, header_values
+from agent.analysis.route_choice import ListenerRoutes, LocalResponse, RouteChoice, Share, SkippedRule, header_values
 from agent.net.addresses import LOOPBACK
 from agent.rpc.calls import EdgesGathered
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
@@ -36,6 +37,7 @@ from mesh.proxy.target_report import EndpointReport, TargetReport, circuit_break
 from mesh.proxyconfig.endpoints import locality_of
 from mesh.proxyconfig.external import ExternalHost, egress_of
 from mesh.proxyconfig.external_listeners import ExternalListeners
+from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
@@ -190,7 +192,8 @@ async def explain(
         return replace(_explain_external(asked, caller, host, here, facts, calls), listeners=listeners, said_by=sources)
 
     is_http = is_http_like(called.protocol)
-    choice = await computed(applied | new, partial(_choose_route, asked, caller, called))
+    listener = config_of(called.listener, caller.service, caller.labels.pairs)
+    choice = await computed(applied | new, partial(_choose_route, asked, listener, called))
     arrivals = Arrivals(
         caller.identity,
         located,
@@ -214,7 +217,7 @@ async def explain(
     arrival = strictest(decided)
     admission = direct or arrival.admission
     return Explanation(
-        called.protocol if is_http or called.listener.tcp_routes else arrival.protocol or called.protocol,
+        called.protocol if is_http or listener.router.all_tcp_routes else arrival.protocol or called.protocol,
         listeners,
         () if split_label(label)[1].peer or query_in(label) else tuple(map(str, config.service(asked.service).sources)),
         choice.skipped,
@@ -352,8 +355,8 @@ async def _compile(
             return config, chain
 
 
-def _choose_route(asked: ExplainedRequest, caller: Caller, called: CalledPort) -> RouteChoice:
-    sidecar = OutboundSidecar(called.listener, caller.service, caller.labels.pairs)
+def _choose_route(asked: ExplainedRequest, listener: ListenerConfig, called: CalledPort) -> RouteChoice:
+    sidecar = ListenerRoutes(listener)
     head = asked.head
     try:
         if is_http_like(called.protocol):
@@ -373,8 +376,9 @@ def _explain_external(
     """Explain a call to a ServiceEntry host, which the caller's own sidecar routes and authorizes."""
     assert here.egress is not None
     renderer = ExternalListeners(here, {fold(host.label): facts}, [])
-    listener = renderer.listener(host, Upstream(host.name), "", host.outside.port)
-    sidecar, is_http = OutboundSidecar(listener, asked.caller, here.egress.labels.pairs), listener.protocol == "http"
+    rendered = renderer.listener(host, Upstream(host.name), "", host.outside.port)
+    listener = config_of(rendered, asked.caller, here.egress.labels.pairs)
+    sidecar, is_http = ListenerRoutes(listener), listener.protocol == "http"
     if is_http:
         choice = sidecar.route_request(asked.head)
     else:

@@ -10,8 +10,8 @@ from mesh.authz import Policy
 from mesh.http.head import RequestHead
 from mesh.model.intention import Intention
 from mesh.names import ServiceRef
-from mesh.proxy.sidecar_config import OutboundListener
 from mesh.proxyconfig.external import Egress, ExternalHost
+from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.off_mesh import DENIED_STATUS, registered_services
 from mesh.traffic.chain import Chain
 from mesh.traffic.external_hosts import is_external, shown
@@ -35,7 +35,7 @@ async def calls_to(intentions: Intentions, chains: Iterable[Chain], hosts: Itera
     return Calls(tuple(rule for rules in found.values() for rule in rules or ()), hidden)
 
 
-def host_admission(egress: Egress, host: ExternalHost, listener: OutboundListener, head: RequestHead) -> Admission:
+def host_admission(egress: Egress, host: ExternalHost, listener: ListenerConfig, head: RequestHead) -> Admission:
     """Return the decision of an external host's listener."""
     intention, match = egress.intention(host), listener.external
     if intention is None or match is None:

@@ -5,15 +5,19 @@ from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from agent.jwks.fetch import fetch_keys
+from mesh.authz import Policy, Verdict
 from mesh.errors import Unreachable
 from mesh.filters.access import ExplainedAccess, tested_claims
 from mesh.filters.base import Call
 from mesh.filters.chain import explain_filters, listener_filters
+from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers
 from mesh.jwt.rules import KeySource, Provider
 from mesh.names import ServiceRef
-from mesh.proxyconfig.listener import AuthorizationConfig
+from mesh.proxy.resources import Listener
+from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig, listener_config
 from mesh.resources.token_providers import with_keys
 
 
@@ -26,6 +30,23 @@ class AnyConnection(NamedTuple):
     remote_address: str = ""
     local_address: str = ""
     peer_uri_san: str = ""
+
+
+def config_of(
+    listener: Listener, service: str, labels: Iterable[tuple[str, str]] = (), ext_authz: Iterable[ExtAuthzProvider] = ()
+) -> ListenerConfig:
+    """Return a rendered listener as a sidecar of `service` serves it."""
+    metadata, providers = tuple(sorted(labels)), tuple(ext_authz)
+    sidecar = SidecarConfig("", service, "", "", "", "", "", (), service_metadata=metadata, ext_authz=providers)
+    return listener_config(sidecar, listener)
+
+
+def connection_verdict(config: AuthorizationConfig, caller: ServiceRef) -> Verdict:
+    """Return the decision of a TCP listener."""
+    policy = Policy(
+        config.rules, default_allow=config.default_allow, service=config.service, http=False, audit=config.audit
+    )
+    return policy.connection(caller)
 
 
 async def filtered(

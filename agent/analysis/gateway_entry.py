@@ -23,6 +23,7 @@ from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.proxyconfig.endpoints import locality_of
 from mesh.proxyconfig.facts import HostFacts, SidecarFacts
 from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.listener import ListenerConfig, chain_configs
 from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.traffic.credentials import Credential
 from mesh.traffic.route import VirtualHost
@@ -110,6 +111,12 @@ class Entry(NamedTuple):
     listener: GatewayListener
     chain: FilterChain | None
     host: VirtualHost | None
+
+    @property
+    def config(self) -> ListenerConfig | None:
+        """The chain as the gateway serves it."""
+        configs = zip(self.listener.chains, chain_configs(self.view.rendered.config, self.listener), strict=True)
+        return next((config for chain, config in configs if chain is self.chain), None)
 
     @property
     def members(self) -> tuple[Member, ...]:

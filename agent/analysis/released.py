@@ -1,4 +1,4 @@
-"""Functions of an earlier release. Only `mesh.compat.table` refers to this module.
+"""Functions and classes of an earlier release. Only `mesh.compat.table` refers to this module.
 
 It is not in `mesh.compat`, because the library does not import the agent.
 """
@@ -7,7 +7,8 @@ import time
 from collections.abc import Container, Iterable, Mapping, Sequence
 
 from agent.analysis.admission import Admission, InboundSidecar, jwt_outcome
-from agent.analysis.filters import jwt_verifier
+from agent.analysis.filters import config_of, jwt_verifier
+from agent.analysis.route_choice import ListenerRoutes
 from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
@@ -17,6 +18,7 @@ from mesh.model.catalog import Proxy, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.names import ServiceRef, fold
+from mesh.proxy.sidecar_config import OutboundListener
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.effective import Entries
 
@@ -60,3 +62,13 @@ async def verified(
     jwt = None if verifier is None else verifier.identify(head, time.time())
     rejection, problem = jwt_outcome(jwt, failures)
     return head if jwt is None or rejection is not None else jwt.judged(head), rejection, problem
+
+
+class OutboundSidecar(ListenerRoutes):
+    """One outbound listener of a sidecar of the service `source`, which has these labels. `edge` marks a gateway."""
+
+    def __init__(
+        self, listener: OutboundListener, source: str, labels: Iterable[tuple[str, str]], *, edge: bool = False
+    ) -> None:
+        super().__init__(config_of(listener, source, labels))
+        self._edge = edge

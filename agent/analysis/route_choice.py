@@ -24,9 +24,10 @@ from mesh.proxy.description import (
 )
 from mesh.proxy.replies import NO_ROUTE
 from mesh.proxy.route_matching import Route, Router, rewritten
-from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
+from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
-from mesh.traffic.tcp_route import rule_for, rules_for_caller
+from mesh.traffic.tcp_route import rule_for
 
 SKIPPED_MAX = 100  # rules whose failed conditions are described
 
@@ -66,19 +67,17 @@ class RouteChoice(NamedTuple):
     responses: tuple[LocalResponse, ...] = ()
 
 
-class OutboundSidecar:
-    """One outbound listener of a sidecar of the service `source`, which has these labels. `edge` marks a gateway."""
+class ListenerRoutes:
+    """The routes of a sidecar's outbound listener, or of a gateway's filter chain."""
 
-    def __init__(
-        self, listener: OutboundListener, source: str, labels: Iterable[tuple[str, str]], *, edge: bool = False
-    ) -> None:
-        self._edge = edge
-        self._listener, self._source, self._labels = listener, source, tuple(sorted(labels))
-        self._targets = {one.name: one for one in (listener.target, *listener.targets)}
+    def __init__(self, listener: ListenerConfig) -> None:
+        self._config = config = listener.router
+        self._edge, self._source = listener.http.edge is not None, config.source or ""
+        self._targets = {one.name: one for one in (config.target, *config.targets)}
 
     def route_request(self, head: RequestHead) -> RouteChoice:
         """Route an HTTP request. Raise ConfigError if workers would reject the routes."""
-        table = self._listener.routes
+        table = self._config.routes
         route = self._router(table).route(head, self._source)
         earlier = takewhile(lambda rule: route is None or rule is not route.rule, _rules(table))
         skipped = tuple(
@@ -98,8 +97,7 @@ class OutboundSidecar:
 
     def route_connection(self, server_name: str, head: RequestHead) -> RouteChoice:
         """Route a TCP connection that has this SNI. `head` is a request in it, which is forwarded unchanged."""
-        rules, default = self._listener.tcp_routes, self._listener.target
-        own = rules_for_caller(rules, self._labels)
+        rules, own, default = self._config.all_tcp_routes, self._config.tcp_routes, self._config.target
         found = rule_for(own, server_name.lower().removesuffix("."))
         skipped = tuple(
             SkippedRule(
@@ -120,10 +118,10 @@ class OutboundSidecar:
     def _router(self, table: RouteTable) -> Router:
         return Router(
             table,
-            default_target=self._listener.target.name,
+            default_target=self._config.target.name,
             source=self._source,
-            source_metadata=self._labels,
-            port=self._listener.bind_port,
+            source_metadata=self._config.source_metadata,
+            port=self._config.port,
             scheme="http",
             edge=self._edge,
         )

@@ -18,16 +18,15 @@ from agent.analysis.explanation import (
     reports_of,
 )
 from agent.analysis.external_calls import calls_to, direct_admission
-from agent.analysis.filters import filtered
+from agent.analysis.filters import connection_verdict, filtered
 from agent.analysis.findings import NAMES_MAX
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.analysis.gateway_state import GatewayState
 from agent.analysis.located import Located
 from agent.analysis.remote_calls import RemoteCalls
-from agent.analysis.route_choice import LocalResponse, OutboundSidecar, RouteChoice
+from agent.analysis.route_choice import ListenerRoutes, LocalResponse, RouteChoice
 from agent.sidecars.chain_check import computed
 from agent.state.backend import Backend
-from mesh.authz import Policy
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect, normalize_path
@@ -38,9 +37,7 @@ from mesh.model.destinations import is_local
 from mesh.model.workload_identity import declared_identity
 from mesh.names import ServiceRef
 from mesh.proxy.forwarded import ForwardedHeaders, Peer, UnderscoreInName
-from mesh.proxy.sidecar_config import FilterChain, OutboundListener, TargetConfig
 from mesh.proxyconfig.gateway import listener_issuers
-from mesh.proxyconfig.listener import authorization_config
 from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget
@@ -181,39 +178,40 @@ async def _enter(
     entry: Entry, url: Url, asked: ExplainedRequest, fetchable: Container[KeySource], caller: ServiceRef | None
 ) -> tuple[RequestHead, Admission]:
     """Return the request as the gateway's routes see it, and the gateway's own decision."""
-    head, chain, listener = asked.sent, entry.chain, entry.listener
+    head, chain, listener = asked.sent, entry.config, entry.listener
     if chain is None:
         return head, _rejected(403, f"no listener on port {listener.port} serves the name {url.host}")
     if entry.members[0].is_closed:
         return head, _rejected(403, f"the TLS handshake fails, because {entry.members[0].label} is not served")
-    if chain.mesh_tls != (caller is not None):
-        needs = "requires" if chain.mesh_tls else "does not use"
+    if (chain.tls is None) != (caller is None):
+        needs = "does not use" if chain.tls is None else "requires"
         return head, _rejected(
             403, f"the TLS handshake fails, because {entry.members[0].label} {needs} the mesh's mTLS"
         )
-    is_http, name = chain.protocol == "http", entry.view.name
+    name, rules, edge = entry.view.name, chain.authorization, chain.http.edge
+    assert rules is not None
     client, problem, notes = caller or ServiceRef(""), "", ""
-    if is_http:
-        forwarded = ForwardedHeaders(listener.edge, "https" if url.is_tls else "http", listener.port)
+    if chain.protocol == "http":
         try:
-            head.path = normalize_path(head.path, listener.path_policy)
-            head = head if chain.mesh_tls else forwarded.sanitized(head, Peer(forwarded, asked.client or ANY_CLIENT))
+            head.path = normalize_path(head.path, chain.http.path_policy)
+            if edge is not None:
+                forwarded = ForwardedHeaders(edge.policy, edge.scheme, edge.port)
+                head = forwarded.sanitized(head, Peer(forwarded, asked.client or ANY_CLIENT))
         except PathRedirect as redirect:
             return head, _rejected(307, f"path normalization redirects to {redirect.path.decode()}")
         except ProtocolError as error:
             return head, _rejected(400, f"path normalization failed ({error})")
         except UnderscoreInName as error:
             return head, _rejected(400, f"the header name {error} has an underscore")
-        issuers = listener_issuers(entry.view.facts, entry.members[0].listener, chain.route_claims, [])
-        config = authorization_config(name, chain, entry.view.rendered.config.ext_authz)
-        call, failures = await filtered(config, client, head, issuers, fetchable)
+        issuers = listener_issuers(entry.view.facts, entry.members[0].listener, rules.route_claims, [])
+        call, failures = await filtered(rules, client, head, issuers, fetchable)
         rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return head, rejection
         assert call.verdict is not None
         head, verdict, notes = call.request, call.verdict, "; ".join(call.notes)
     else:
-        verdict = Policy(chain.intentions, default_allow=chain.default_allow, service=name).connection(client)
+        verdict = connection_verdict(rules, client)
     if verdict.allowed:
         return head, _ACCEPTED.with_remark(notes)
     if caller is not None and "=>" in verdict.rule:  # one rule stands for several intentions
@@ -236,30 +234,19 @@ def _without_instances(choice: RouteChoice) -> Iterator[LocalResponse]:
 
 
 def _choose_route(entry: Entry, url: Url, head: RequestHead) -> RouteChoice:
-    chain = entry.chain
+    chain = entry.config
     assert chain is not None, "a connection without a chain is rejected first"
     if chain.protocol == "http" and entry.host is None:
         action = f"respond with 404, because no route has the host {url.host}"
         return RouteChoice("", action, responses=(LocalResponse(404),))
-    if chain.protocol != "http" and not chain.tcp_routes:
+    if chain.protocol != "http" and not chain.router.all_tcp_routes:
         return RouteChoice("", "close the connection, because the listener has no route")
-    own = entry.view.facts
-    gateway = OutboundSidecar(_as_listener(entry, chain), entry.view.name, own.labels.pairs, edge=True)
+    routes = RouteTable((entry.host,) if entry.host else ())  # the rules of other hosts do not count as skipped
+    gateway = ListenerRoutes(replace(chain, router=replace(chain.router, routes=routes)))
     try:
         return gateway.route_request(head) if chain.protocol == "http" else gateway.route_connection(url.host, head)
     except ConfigError as error:
         raise InvalidRequest(str(error)) from None
-
-
-def _as_listener(entry: Entry, chain: FilterChain) -> OutboundListener:
-    return OutboundListener(
-        entry.listener.bind_address,
-        entry.listener.port,
-        TargetConfig("", ()),
-        routes=RouteTable((entry.host,) if entry.host else ()),
-        targets=chain.targets,
-        tcp_routes=chain.tcp_routes,
-    )
 
 
 def _sources(entry: Entry, rule: str) -> Iterator[str]:

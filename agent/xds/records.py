@@ -17,8 +17,9 @@ from agent.system.files import replace_file
 from mesh.authz.withdrawal import Access, withdraws
 from mesh.ca.key_pairs import first_certificate, validity_s
 from mesh.ca.svid import is_issued_by
-from mesh.envoy.gateway import chain_name
+from mesh.envoy.gateway import chain_key
 from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxyconfig.listener import chain_configs, inbound_configs
 
 _LOG = logging.getLogger("mesh.xds")
 
@@ -78,12 +79,12 @@ class ProxyRecords:
         A root that is removed while its leaves may be valid at the Unix time `now_s` withdraws access from all mTLS.
         """
         former = self._records.get(sidecar.proxy_id)
-        ports = () if sidecar.inbound is None else sidecar.inbound.ports
-        access = {port.port_name: Access(port.intentions, port.default_allow, port.audit) for port in ports}
-        access |= {
-            chain_name(listener, one): Access(one.intentions, one.default_allow, one.audit)
-            for listener in sidecar.gateway
-            for one in listener.chains
+        listeners = {port.port_name: port for port in inbound_configs(sidecar)}
+        listeners |= {chain_key(one): one for socket in sidecar.gateway for one in chain_configs(sidecar, socket)}
+        access = {
+            name: Access(rules.rules, rules.default_allow, rules.audit)
+            for name, one in listeners.items()
+            if (rules := one.authorization) is not None
         }
         known = {} if former is None else former.roots
         roots = {
@@ -96,10 +97,7 @@ class ProxyRecords:
             return former
         else:
             is_retired = any(now_s < (known[name] or math.inf) for name in known.keys() - roots.keys())
-            chains = (
-                chain_name(listener, one) for listener in sidecar.gateway for one in listener.chains if one.mesh_tls
-            )
-            distrusted = {*(port.port_name for port in ports), *chains} if is_retired else set()
+            distrusted = {name for name, one in listeners.items() if is_retired and one.tls is not None}
             revocations = {
                 name: former.revocations.get(name, 0) + (name in distrusted or withdraws(former.access[name], now))
                 for name, now in access.items()

@@ -14,7 +14,7 @@ _DENY_ALL = (Permission("deny"),)
 
 
 class Access(msgspec.Struct, frozen=True):
-    """The rules of one listener. The fields are those of `InboundListener`."""
+    """The rules of one listener. The fields are those of `AuthorizationConfig`."""
 
     rules: tuple[SourceRule, ...]
     default_allow: bool

@@ -291,6 +291,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.migrate.source": {"CONNECT_DISABLED": "agent.parsing.error_texts:CONNECT_DISABLED"},
     "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
+    "agent.analysis.route_choice": {"OutboundSidecar": "agent.analysis.released:OutboundSidecar"},
     "agent.analysis.explanation": {
         "Asked": "agent.analysis.explanation:ExplainedRequest",
         "Passed": "agent.analysis.route_choice:SkippedRule",
@@ -439,6 +440,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "INTEGER_MAX": "mesh.traffic.fields:INTEGER_MAX",
         "camel_cased": "mesh.effective.upstream:camel_cased",
     },
+    "mesh.envoy.gateway": {"chain_name": "mesh.compat.envoy_listeners:chain_name"},
+    "mesh.envoy.inbound": {"add_inbound": "mesh.compat.envoy_listeners:add_inbound"},
+    "mesh.envoy.outbound": {
+        "add_upstream": "mesh.compat.envoy_listeners:add_upstream",
+        "outbound_config": "mesh.compat.envoy_listeners:outbound_config",
+    },
     "mesh.envoy.route_policies": {
         "CORS_FILTER": "mesh.filters.cors.envoy:CORS_FILTER",
         "FAULT_FILTER": "mesh.filters.faults.envoy:FAULT_FILTER",
@@ -449,6 +456,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "http_rate_limit": "mesh.filters.rate_limit.envoy:http_rate_limit",
         "token_bucket": "mesh.filters.rate_limit.envoy:token_bucket",
     },
+    "mesh.envoy.transparent": {"add_transparent": "mesh.compat.envoy_listeners:add_transparent"},
     "mesh.filters.faults.filter": {
         "mirror_targets": "mesh.filters.mirror.filter:mirror_targets",
         "shadow_authority": "mesh.filters.mirror.filter:shadow_authority",

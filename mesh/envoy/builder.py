@@ -1,10 +1,12 @@
 """The collection of one proxy's resources while they are rendered."""
 
 from collections.abc import Callable
+from functools import cached_property
 
 from mesh.envoy.options import Options
 from mesh.envoy.resources import Approximation, Json, Resources
 from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
+from mesh.proxyconfig.listener import ListenerConfig, inbound_configs, listener_config
 
 Validator = Callable[[str, Json], object]  # raises InvalidRequest unless the value is a message of the named type
 
@@ -34,6 +36,16 @@ class Builder:
         self.targets: dict[str, TargetConfig] = {}
         self.overrides: dict[tuple[str, int], Json | None] = {}
         self._approximations: set[Approximation] = set()
+
+    @cached_property
+    def inbound(self) -> list[ListenerConfig]:
+        """The inbound listener of each application port, with the default port's first."""
+        return inbound_configs(self.sidecar)
+
+    @cached_property
+    def outbound(self) -> list[ListenerConfig]:
+        """The upstream, transparent and virtual listeners."""
+        return [listener_config(self.sidecar, one) for one in self.sidecar.outbound]
 
     def approximate(self, feature: str, instead: str) -> None:
         """Report that Envoy lacks a feature of this proxy, and how it behaves instead."""

@@ -9,7 +9,8 @@ from mesh.envoy.clusters import assignment_inputs, needs_only_eds
 from mesh.envoy.endpoints import load_assignment
 from mesh.envoy.options import Options
 from mesh.envoy.resources import Resources
-from mesh.proxy.sidecar_config import OutboundListener, SidecarConfig, TargetConfig
+from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
+from mesh.proxyconfig.listener import ListenerConfig, listener_config
 
 
 def with_new_endpoints(former: Resources, sidecar: SidecarConfig, options: Options) -> Resources | None:
@@ -36,7 +37,8 @@ def _successors(before: SidecarConfig, now: SidecarConfig) -> dict[TargetConfig,
         return None
     pairs: list[tuple[TargetConfig, TargetConfig]] = []
     for old, new in zip(before.outbound, now.outbound, strict=True):
-        if old is not new and old != new and _without_endpoints(old) != _without_endpoints(new):
+        is_changed = old is not new and old != new
+        if is_changed and _stripped(listener_config(before, old)) != _stripped(listener_config(now, new)):
             return None
         pairs += zip((old.target, *old.targets), (new.target, *new.targets), strict=True)
     changed = [(old, new) for old, new in pairs if old is not new and old != new]
@@ -49,6 +51,7 @@ def _successors(before: SidecarConfig, now: SidecarConfig) -> dict[TargetConfig,
     return successors if len(distinct) == len(successors) == len(set(successors.values())) else None
 
 
-def _without_endpoints(listener: OutboundListener) -> OutboundListener:
-    first, *others = (replace(one, endpoints=()) for one in (listener.target, *listener.targets))
-    return replace(listener, target=first, targets=tuple(others))
+def _stripped(listener: ListenerConfig) -> ListenerConfig:
+    """Return a listener without its endpoints."""
+    first, *others = (replace(one, endpoints=()) for one in (listener.router.target, *listener.router.targets))
+    return replace(listener, router=replace(listener.router, target=first, targets=tuple(others)))

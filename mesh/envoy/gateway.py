@@ -20,9 +20,8 @@ from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
 from mesh.envoy.tls import LEAF, add_certificate, mesh_downstream
 from mesh.proxy.port_selection import alpn_protocols
-from mesh.proxy.resources import ChainListener, acting_as, chains_of, server_names_of
-from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SniRouting, TargetConfig
-from mesh.proxyconfig.listener import ListenerConfig, listener_config
+from mesh.proxy.sidecar_config import GatewayListener, SniRouting, TargetConfig
+from mesh.proxyconfig.listener import ListenerConfig, chain_configs
 from mesh.traffic.edge import CONNECTIONS_PER_CLIENT_MAX
 from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import ANY_SERVER_NAME, TcpRule, needs_server_name
@@ -37,12 +36,12 @@ _SNI_CLUSTER: Final = extension("envoy.filters.network.sni_cluster", "filters.ne
 
 def add_gateway(builder: Builder, listener: GatewayListener) -> None:
     """Add the listener of one of a gateway's sockets, with the clusters, routes and secrets of its chains."""
-    chains, policy = _Chains(builder), listener.edge
+    chains, configs, policy = _Chains(builder), chain_configs(builder.sidecar, listener), listener.edge
     outcomes: dict[str, Json] = {}
-    for one in chains_of(listener):
-        outcomes |= dict.fromkeys(server_names_of(one.chain), chains.choice(one))
+    for one in configs:
+        outcomes |= dict.fromkeys(one.server_names or (ANY_SERVER_NAME,), chains.choice(one))
     outcome = by_server_name(outcomes, chain(_CLOSED))
-    filters = [TLS_INSPECTOR] if any(map(_reads_server_name, listener.chains)) else []
+    filters = [TLS_INSPECTOR] if any(map(_reads_server_name, configs)) else []
     if policy.proxy_protocol and policy.trusted_proxies:
         # Envoy believes the header of any client.
         outcome = first([([has_address(policy.trusted_proxies, DIRECT_SOURCE)], outcome)], chain(_CLOSED))
@@ -53,25 +52,28 @@ def add_gateway(builder: Builder, listener: GatewayListener) -> None:
     if "matcher" not in outcome:  # Envoy selects a named chain only through a matcher
         outcome = first([([has_address(("0.0.0.0/0", "::/0"), SOURCE)], outcome)], outcome)
     fields = present(filter_chain_matcher=outcome["matcher"], listener_filters=filters)
-    if filters == [TLS_INSPECTOR] and any(map(_server_may_speak_first, listener.chains)):
+    if filters == [TLS_INSPECTOR] and any(map(_server_may_speak_first, configs)):
         fields |= INSPECTION
     fields |= connection_balance(builder)
     rendered = [{"name": name, **one} for name, one in chains.by_name.items()]
     add_listener(builder, "gateway", listener.bind_address, listener.bind_port, rendered, "outbound", **fields)
 
 
-def chain_name(listener: GatewayListener, one: FilterChain) -> str:
+def chain_key(config: ListenerConfig) -> str:
     """Return a name for a chain that is unique within the gateway. It is also its key in `Options.revocations`."""
-    return f"gateway:{listener.bind_address}:{listener.bind_port}/{one.name}"
+    return f"gateway:{config.bind_address}:{config.bind_port}/{config.stats.upstream}"
 
 
-def _reads_server_name(one: FilterChain) -> bool:
-    return bool(one.server_names or one.sni_routing or one.tls) or needs_server_name(one.tcp_routes)
+def _reads_server_name(one: ListenerConfig) -> bool:
+    router = one.router
+    return bool(
+        one.server_names or router.sni_routing or one.terminated_tls or needs_server_name(router.all_tcp_routes)
+    )
 
 
-def _server_may_speak_first(one: FilterChain) -> bool:
-    is_plain = one.protocol == "tcp" and not (one.server_names or one.tls or one.mesh_tls or one.sni_routing)
-    return is_plain and any(not rule.server_names for rule in one.tcp_routes)
+def _server_may_speak_first(one: ListenerConfig) -> bool:
+    is_tls = one.server_names or one.terminated_tls or one.tls or one.router.sni_routing
+    return one.protocol == "tcp" and not is_tls and any(not rule.server_names for rule in one.router.all_tcp_routes)
 
 
 class _Chains:
@@ -81,21 +83,19 @@ class _Chains:
         self.by_name: dict[str, Json] = {_CLOSED: {}}
         self._builder = builder
 
-    def choice(self, listener: ChainListener) -> Json:
+    def choice(self, config: ListenerConfig) -> Json:
         """Render a chain, and return the outcome that picks its connections' filters."""
-        builder, own = self._builder, listener.chain
-        name = chain_name(listener.parent, own)
-        config = listener_config(acting_as(builder.sidecar, own), listener)
-        transport = self._transport(name, own, config)
+        builder, name = self._builder, chain_key(config)
+        transport = self._transport(name, config)
         if transport is None:
             return chain(_CLOSED)
         authorization = authorization_filters(builder, name, config)
         # Envoy drains a chain whose name changes, which ends the calls of a caller that has lost its access.
-        revision = f"{name}/{builder.options.revocations.get(name, 0)}/{client_policy_digest(own.tls)}"
-        if own.protocol == "http":
+        revision = f"{name}/{builder.options.revocations.get(name, 0)}/{client_policy_digest(config.terminated_tls)}"
+        if config.protocol == "http":
             return self._add(revision, config, transport, [self._manager(name, config, authorization)])
-        if own.sni_routing is not None:
-            return self._relays(name, config, own.sni_routing)
+        if config.router.sni_routing is not None:
+            return self._relays(name, config, config.router.sni_routing)
         outcomes = {
             server_name: self._add(
                 f"{revision}/{server_name}", config, transport, [*authorization, *tcp_filters(builder, config, rule)]
@@ -108,18 +108,18 @@ class _Chains:
         self.by_name[name] = {**transport, "filters": [connection_limit(config), *filters]}
         return chain(name)
 
-    def _transport(self, name: str, own: FilterChain, config: ListenerConfig) -> Json | None:
+    def _transport(self, name: str, config: ListenerConfig) -> Json | None:
         """Return the chain's fields for TLS, or None if it lacks a certificate."""
-        builder, alpn = self._builder, alpn_protocols("", http2=own.protocol == "http")
+        builder, alpn = self._builder, alpn_protocols("", http2=config.protocol == "http")
         socket: Json | None
-        if own.tls is not None:
-            socket = terminated_downstream(builder, name, own.tls, alpn)
-        elif not own.mesh_tls:
+        if config.terminated_tls is not None:
+            socket = terminated_downstream(builder, name, config.terminated_tls, alpn)
+        elif config.tls is None:
             return {}
-        elif own.identity is None:
+        elif config.identity is None:
             socket = mesh_downstream(builder, alpn, roots=caller_roots(builder, name, config))
-        elif own.identity.leaf.key_pem:
-            service, leaf = own.identity.service, own.identity.leaf
+        elif config.identity.leaf.key_pem:
+            service, leaf = config.identity.service, config.identity.leaf
             secret = add_certificate(builder, f"{LEAF}:{service}", leaf.chain_pem, leaf.key_pem)
             socket = mesh_downstream(builder, alpn, secret, caller_roots(builder, name, config))
         else:

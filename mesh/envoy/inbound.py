@@ -31,8 +31,7 @@ from mesh.envoy.tls import mesh_downstream
 from mesh.model.ports import port_label
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
 from mesh.proxy.port_selection import alpn_protocols, selects_http2
-from mesh.proxy.sidecar_config import InboundListener
-from mesh.proxyconfig.listener import listener_config
+from mesh.proxyconfig.listener import ListenerConfig
 
 _ORIGINAL_DESTINATION: Final = extension(
     "envoy.filters.listener.original_dst", "filters.listener.original_dst.v3.OriginalDst"
@@ -49,16 +48,16 @@ _FORWARD_MODES: Final[dict[ForwardClientCert, str]] = {
 _OTHER_SPELLINGS: Final = [f"x{a}forwarded{b}client{c}cert" for a in "-_" for b in "-_" for c in "-_"][1:]
 
 
-def add_inbound(builder: Builder, listener: InboundListener) -> None:
-    """Add the public listener, with the clusters, routes and rules of all ports."""
-    ports, chains = listener.ports, _Chains(builder)
+def add_public_listener(builder: Builder, ports: Sequence[ListenerConfig]) -> None:
+    """Add the public listener, with the clusters, routes and rules of all ports. The first is the default."""
+    listener, chains = ports[0], _Chains(builder, ports[0])
     outcome = chains.choice(listener, ports, is_redirected=False)
-    filters = [TLS_INSPECTOR] if any(one.port_name or one.mtls == "permissive" for one in ports) else []
+    filters = [TLS_INSPECTOR] if any(one.port_name or one.is_permissive for one in ports) else []
     if len(ports) > 1 or _passes_tls(listener):
         redirected = {
-            str(one.local_port): chains.choice(one, (one,), is_redirected=True)
+            str(local_port): chains.choice(one, (one,), is_redirected=True)
             for one in reversed(ports)
-            if one.local_port != listener.bind_port
+            if (local_port := one.router.target.endpoints[0].port) != listener.bind_port
         }
         outcome = lookup(PORT, redirected, outcome)
         filters.insert(0, _ORIGINAL_DESTINATION)
@@ -75,24 +74,24 @@ def add_inbound(builder: Builder, listener: InboundListener) -> None:
     if any(builder.options.revocations.values()):
         instead = "Envoy closes all connections that were open then, after its --drain-time-s"
         builder.approximate("closing a denied caller's connections when a rule changes", instead)
-    if any(one.rate_limit and one.protocol == "http" and (one.port_name or one.mtls != "strict") for one in ports):
+    if any(one.router.rate_limit and (one.port_name or one.is_permissive) for one in ports):
         feature = "an instance's rate limit with permissive mTLS or named ports"
         builder.approximate(feature, "each of the port's filter chains has the whole limit")
 
 
-def _passes_tls(port: InboundListener) -> bool:
+def _passes_tls(port: ListenerConfig) -> bool:
     """Return whether the application's own TLS passes through. HTTP ports could not authorize the requests in it."""
-    return port.mtls == "permissive" and port.protocol == "tcp"
+    return port.is_permissive and port.protocol == "tcp"
 
 
 class _Chains:
     """The filter chains of the listener. Each is rendered when an outcome of the matcher first names it."""
 
-    def __init__(self, builder: Builder) -> None:
+    def __init__(self, builder: Builder, default: ListenerConfig) -> None:
         self.by_name: dict[str, Json] = {}
-        self._builder = builder
+        self._builder, self._default = builder, default
 
-    def choice(self, default: InboundListener, ports: Sequence[InboundListener], *, is_redirected: bool) -> Json:
+    def choice(self, default: ListenerConfig, ports: Sequence[ListenerConfig], *, is_redirected: bool) -> Json:
         """Return the outcome that picks the chain of a connection. One that names none of `ports` reaches `default`."""
         secure = self._named(default, alpn_protocols("", http2=default.protocol == "http"))
         cases = [
@@ -101,7 +100,7 @@ class _Chains:
             if port.port_name
             for protocol in alpn_protocols(port.port_name, http2=port.protocol == "http")
         ]
-        if default.mtls == "strict":
+        if not default.is_permissive:
             return first(cases, secure)
         plain, sidecar = self._named(default, None), self._builder.sidecar
         if _passes_tls(default):  # as in `is_mesh_tls`
@@ -112,8 +111,8 @@ class _Chains:
             cases.append(([has(SERVER_NAME, safe_regex={"google_re2": {}, "regex": ".+"})], plain))
         return first([*cases, ([has(TRANSPORT, exact="tls")], secure)], plain)
 
-    def _named(self, port: InboundListener, alpn: tuple[str, ...] | None) -> Json:
-        name = PUBLIC_LISTENER if port.is_default_port else f"{PUBLIC_LISTENER}~{port_label(port.port_name)}"
+    def _named(self, port: ListenerConfig, alpn: tuple[str, ...] | None) -> Json:
+        name = PUBLIC_LISTENER if port is self._default else f"{PUBLIC_LISTENER}~{port_label(port.port_name)}"
         # Envoy drains a chain whose name changes, which is the only way to end calls that it has already authorized.
         revocations = self._builder.options.revocations.get(port.port_name, 0)
         full_name = f"{name}/{'plaintext' if alpn is None else ','.join(('mtls', *alpn))}/{revocations}"
@@ -122,14 +121,13 @@ class _Chains:
         return chain(full_name)
 
 
-def _chain(builder: Builder, name: str, port: InboundListener, alpn: tuple[str, ...] | None) -> Json:
+def _chain(builder: Builder, name: str, port: ListenerConfig, alpn: tuple[str, ...] | None) -> Json:
     """Return a chain for mTLS with these ALPN protocols or, for None, a chain for connections without an identity."""
-    config = listener_config(builder.sidecar, port)
-    authorization = authorization_filters(builder, name, config)
-    if alpn is None:
-        config = replace(config, tls=None)
+    assert port.tls is not None
+    authorization = authorization_filters(builder, name, port)
+    config = replace(port, tls=None) if alpn is None else port
     if port.protocol == "http":
-        settings = client_cert_settings(port.forward_client_cert, port.client_cert_fields)
+        settings = client_cert_settings(port.http.forward_client_cert, port.tls.client_cert_fields)
         if alpn is not None and len(alpn) == 1 and selects_http2(alpn[0]):
             settings["codec_type"] = "HTTP2"  # Envoy recognizes only `h2` itself
         filters = [connection_manager(builder, name, config, filters=authorization, settings=settings)]

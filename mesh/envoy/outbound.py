@@ -12,9 +12,8 @@ from mesh.envoy.proto import duration, present
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
 from mesh.envoy.telemetry import DENIED_PREFIX
-from mesh.proxy.sidecar_config import OutboundListener
 from mesh.proxyconfig.exposed import is_exposed
-from mesh.proxyconfig.listener import ListenerConfig, listener_config
+from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.off_mesh import DENIED_STATUS
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 from mesh.traffic.tcp_route import ANY_SERVER_NAME
@@ -23,10 +22,10 @@ from mesh.traffic.tcp_route import ANY_SERVER_NAME
 INSPECTION: Json = {"listener_filters_timeout": duration(1.0), "continue_on_listener_filters_timeout": True}
 
 
-def add_upstream(builder: Builder, listener: OutboundListener) -> None:
+def add_upstream_listener(builder: Builder, listener: ListenerConfig) -> None:
     """Add the listener of an upstream or an exposed path."""
-    target, address, port = listener.target, listener.bind_address, listener.bind_port
-    config = outbound_config(builder, listener)
+    target, address, port = listener.router.target, listener.bind_address, listener.bind_port
+    config = adapted_config(builder, listener)
     name = config.stats.upstream
     if is_exposed(target):
         name = f"exposed_path_{re.sub('[^a-zA-Z0-9]', '', name.removeprefix('exposed'))}"
@@ -39,17 +38,16 @@ def add_upstream(builder: Builder, listener: OutboundListener) -> None:
     name = add_listener(
         builder, name, address, port, chains, "outbound", **inspection, **connection_balance(builder, port)
     )
-    inbound = builder.sidecar.inbound
-    if inbound is not None and inbound.bind_port == port:  # Envoy opens both, with SO_REUSEPORT
+    if builder.inbound and builder.inbound[0].bind_port == port:  # Envoy opens both, with SO_REUSEPORT
         feature = f"the listener {name} has the public listener's port"
         builder.approximate(feature, "it may get the connections of other sidecars; change local_bind_port")
     if port in builder.options.upstream_configs:
         override_upstream(builder, port, name, config)
 
 
-def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerConfig:
-    """Return the parts of a listener. It serves nothing unless intentions allow all calls to its external host."""
-    config = _with_stable_names(builder, listener, listener_config(builder.sidecar, listener))
+def adapted_config(builder: Builder, listener: ListenerConfig) -> ListenerConfig:
+    """Adapt a listener to Envoy. It serves nothing unless intentions allow all calls to its external host."""
+    config = _with_stable_names(builder, listener)
     access = config.authorization
     if access is None:
         return config
@@ -63,12 +61,12 @@ def outbound_config(builder: Builder, listener: OutboundListener) -> ListenerCon
     return replace(config, router=replace(config.router, routes=routes, tcp_routes=(replace(CLOSE, name=name),)))
 
 
-def _with_stable_names(builder: Builder, listener: OutboundListener, config: ListenerConfig) -> ListenerConfig:
+def _with_stable_names(builder: Builder, config: ListenerConfig) -> ListenerConfig:
     """Name a listener after the called service. Its default target changes with routes, and Envoy would drain it."""
-    declared = builder.options.upstreams.get(listener.bind_port) if listener.role == "upstream" else None
-    if declared is None or is_exposed(listener.target):
-        called = listener.service if listener.external is None else listener.external.host
-        declared = called or listener.target.service or listener.target.name, ""
+    declared = builder.options.upstreams.get(config.bind_port) if config.role == "upstream" else None
+    if declared is None or is_exposed(config.router.target):
+        called = config.service if config.external is None else config.external.host
+        declared = called or config.router.target.service or config.router.target.name, ""
     name, datacenter = declared
     stats = replace(config.stats, upstream=name, datacenter=datacenter or config.stats.datacenter)
     return replace(config, stats=stats, http=replace(config.http, default_authority=name))

@@ -3,12 +3,12 @@
 from mesh.envoy.builder import Builder, Validator
 from mesh.envoy.endpoint_changes import with_new_endpoints
 from mesh.envoy.gateway import add_gateway
-from mesh.envoy.inbound import add_inbound
+from mesh.envoy.inbound import add_public_listener
 from mesh.envoy.options import Options
-from mesh.envoy.outbound import add_upstream
+from mesh.envoy.outbound import add_upstream_listener
 from mesh.envoy.overrides import override_inbound
 from mesh.envoy.resources import Resources
-from mesh.envoy.transparent import add_transparent
+from mesh.envoy.transparent import add_transparent_listener
 from mesh.envoy.unapplied import report_unapplied
 from mesh.proxy.sidecar_config import SidecarConfig
 
@@ -23,16 +23,16 @@ def render(
     if former is not None and (patched := with_new_endpoints(former, sidecar, options)) is not None:
         return patched
     builder = Builder(sidecar, options, former, validate)
-    if sidecar.inbound is not None:
-        add_inbound(builder, sidecar.inbound)
+    if builder.inbound:
+        add_public_listener(builder, builder.inbound)
         override_inbound(builder)
         if sidecar.inbound_redirect_port:
             builder.approximate("the shared port for redirected inbound connections", "Envoy does not listen on it")
-    for listener in sidecar.outbound:
+    for listener in builder.outbound:
         if listener.role == "upstream":
-            add_upstream(builder, listener)
+            add_upstream_listener(builder, listener)
         elif listener.role == "transparent":
-            add_transparent(builder, listener)
+            add_transparent_listener(builder, listener)
     for socket in sidecar.gateway:
         add_gateway(builder, socket)
     report_unapplied(builder)

@@ -1,4 +1,4 @@
-"""The transparent listener, with a filter chain for each virtual listener. See `OutboundListener` for the rules.
+"""The transparent listener, with a filter chain for each virtual listener. See `TransparentConfig` for the rules.
 
 Envoy does not know which addresses a host name has. It recognizes an external host only by an IP address, an SNI or a
 Host header, and it closes a whole port if a connection to that port might be for a denied host.
@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from mesh.envoy import chain_matcher as match
 from mesh.envoy.builder import Builder
 from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_balance
-from mesh.envoy.outbound import INSPECTION, filters_by_server_name, outbound_config
+from mesh.envoy.outbound import INSPECTION, adapted_config, filters_by_server_name
 from mesh.envoy.proto import extension
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.proxy.external_match import is_ip_address
-from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener
+from mesh.proxy.sidecar_config import ExternalMatch
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.effective import forward_all
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
@@ -38,10 +38,10 @@ _IS_HTTP: Final = (_IS_PLAINTEXT, match.has(match.APPLICATION_PROTOCOL, contains
 _BLOCKED: Final = Rule(DirectResponse(502, "the host is neither a mesh service nor a ServiceEntry\n"), name="blocked")
 
 Case = tuple[Sequence[Json], Json]
-Host = tuple[ExternalMatch, OutboundListener]
+Host = tuple[ExternalMatch, ListenerConfig]
 
 
-def add_transparent(builder: Builder, listener: OutboundListener) -> None:
+def add_transparent_listener(builder: Builder, listener: ListenerConfig) -> None:
     """Add a transparent listener, which serves all virtual listeners of the sidecar."""
     _Transparent(builder, listener).add()
 
@@ -49,10 +49,11 @@ def add_transparent(builder: Builder, listener: OutboundListener) -> None:
 class _Transparent:
     """The filter chains of a transparent listener, and the ports at which it has to read the first bytes."""
 
-    def __init__(self, builder: Builder, listener: OutboundListener) -> None:
+    def __init__(self, builder: Builder, listener: ListenerConfig) -> None:
+        assert listener.transparent is not None
         self._builder = builder
-        self._listener = listener
-        self._virtual = [one for one in builder.sidecar.outbound if one.role == "virtual"]
+        self._listener, self._rules = listener, listener.transparent
+        self._virtual = [one for one in builder.outbound if one.role == "virtual"]
         self._hosts: dict[int, list[Host]] = {}  # by port
         for one in self._virtual:
             if one.external is not None:
@@ -60,9 +61,9 @@ class _Transparent:
         self._chains: dict[str, Json] = {}
         self._tls_ports: set[int] = set()  # 0 stands for all
         self._http_ports: set[int] = set()
-        self._config = config = outbound_config(builder, listener)
+        self._config = config = adapted_config(builder, listener)
         self._closed = self._serve("closed", replace(config, router=replace(config.router, tcp_routes=(CLOSE,))), 0)
-        self._unknown = self._closed if listener.mesh_only else self._passthrough()
+        self._unknown = self._closed if self._rules.mesh_only else self._passthrough()
 
     def add(self) -> None:
         listener = self._listener
@@ -86,7 +87,7 @@ class _Transparent:
         )
 
     def _passthrough(self) -> Json:
-        return self._serve(self._listener.target.name, self._config, 0)
+        return self._serve(self._listener.router.target.name, self._config, 0)
 
     def _serve(self, name: str, config: ListenerConfig, port: int) -> Json:
         """Add a listener's filter chains, and return the outcome that picks one of them."""
@@ -101,11 +102,11 @@ class _Transparent:
         cases = [((match.has_server_name(one),), outcomes[one]) for one in sorted(outcomes, key=_specificity)]
         return match.first(cases, otherwise)
 
-    def _serve_virtual(self, listener: OutboundListener) -> Json:
+    def _serve_virtual(self, listener: ListenerConfig) -> Json:
         if listener.on_demand:  # only during a takeover, since the agent loads all services for an external proxy
             return self._closed
         name = f"{listener.bind_address}:{listener.bind_port}"
-        return self._serve(name, outbound_config(self._builder, listener), listener.bind_port)
+        return self._serve(name, adapted_config(self._builder, listener), listener.bind_port)
 
     def _addresses(self) -> dict[str, Json]:
         """Return the outcome for each address that belongs to a service or to one external host."""
@@ -124,14 +125,14 @@ class _Transparent:
                         ports[address][shared] = match.first(cases, self._serve_virtual(listener))
         for key, service in self._builder.options.directory.items():  # must not leave the mesh in plaintext
             address, _, port = key.partition(" ")
-            if service not in self._listener.out_of_scope and 0 not in ports.get(address, ()):
+            if service not in self._rules.out_of_scope and 0 not in ports.get(address, ()):
                 ports.setdefault(address, {}).setdefault(int(port or 0), self._closed)
         return {
             address: match.lookup(match.PORT, {str(port): one for port, one in known.items() if port}, known.get(0))
             for address, known in ports.items()
         }
 
-    def _before_claims(self, claimant: OutboundListener) -> Iterator[tuple[int, list[Case]]]:
+    def _before_claims(self, claimant: ListenerConfig) -> Iterator[tuple[int, list[Case]]]:
         """Yield the cases of the ServiceEntries at each port that they share with a service's claimed addresses."""
         for port, hosts in self._hosts.items():
             listed = [one for one in hosts if not one[1].claimed] if claimant.bind_port in (0, port) else []
@@ -143,14 +144,13 @@ class _Transparent:
                 yield port, cases
 
     def _external_ports(self) -> dict[str, Json]:
-        listener = self._listener
-        hosts: dict[int, list[Host]] = {port: [] for _name, port in (*listener.denied, *listener.outside)}
+        hosts: dict[int, list[Host]] = {port: [] for _name, port in (*self._rules.denied, *self._rules.outside)}
         hosts |= self._hosts
         return {str(port): self._external_port(port, hosts[port]) for port in sorted(hosts)}
 
     def _external_port(self, port: int, hosts: list[Host]) -> Json:
         """Return the outcome for the connections to a port whose address is not that of a virtual listener."""
-        denied = [name for name, its in self._listener.denied if its == port]
+        denied = [name for name, its in self._rules.denied if its == port]
         hosts.sort(key=lambda one: _specificity(one[0].host))
         granted = [one for one in hosts if denied and one[0].anywhere and one[0].is_granted and "*" not in one[0].host]
         if not all(map(_is_network, denied)):
@@ -163,17 +163,17 @@ class _Transparent:
         cases += self._by_address(port, [one for one in hosts if not one[0].anywhere])
         # A request with another Host header might still be for a host that must be called over TLS.
         is_encrypted = any(one.reserves_port or (one.originates_tls and one.owns_addresses) for one, _ in hosts)
-        listed = [name for name, its in self._listener.outside if its == port and _is_network(name)]
-        if listed and self._listener.mesh_only:
+        listed = [name for name, its in self._rules.outside if its == port and _is_network(name)]
+        if listed and self._rules.mesh_only:
             at_listed = self._by_host(port, hosts, self._passthrough(), is_open=not is_encrypted, suffix=" listed")
             cases.append(((match.has_address(listed),), at_listed))
-        is_open = not (self._listener.mesh_only or is_encrypted)
+        is_open = not (self._rules.mesh_only or is_encrypted)
         return match.first(cases, self._by_host(port, hosts, self._unknown, is_open=is_open))
 
     def _by_host(self, port: int, hosts: list[Host], otherwise: Json, *, is_open: bool, suffix: str = "") -> Json:
         """Return the outcome by a connection's host name. If `is_open`, requests for unknown hosts pass through."""
         named = [one for one in hosts if one[0].anywhere]
-        unknown = forward_all(self._listener.target.name) if is_open else _BLOCKED
+        unknown = forward_all(self._listener.router.target.name) if is_open else _BLOCKED
         cases = [*self._by_name(port, named, unknown, suffix), *self._by_address(port, named)]
         if any(one.reserves_port for one, _listener in hosts):
             self._tls_ports.add(port)
@@ -199,9 +199,9 @@ class _Transparent:
         for host, listener in tls:
             outcomes.setdefault(host.host, self._serve_virtual(listener))
         for _host, listener in tls:
-            for name in rules_by_server_name(outbound_config(self._builder, listener)).keys() - {ANY_SERVER_NAME}:
+            for name in rules_by_server_name(adapted_config(self._builder, listener)).keys() - {ANY_SERVER_NAME}:
                 outcomes.setdefault(name, self._serve_virtual(listener))
-            for name in () if listener.target.dynamic is None else listener.target.dynamic.excluded:
+            for name in () if listener.router.target.dynamic is None else listener.router.target.dynamic.excluded:
                 outcomes.setdefault(name, self._closed)
         if outcomes:
             self._tls_ports.add(port)
@@ -212,7 +212,7 @@ class _Transparent:
 
     def _merged(self, hosts: Sequence[Host], unknown: Rule) -> ListenerConfig:
         """Return one HTTP listener for several hosts, because a filter chain cannot be chosen by the Host header."""
-        configs = [outbound_config(self._builder, listener) for _host, listener in hosts]
+        configs = [adapted_config(self._builder, listener) for _host, listener in hosts]
         targets = {
             one.name: one for config in reversed(configs) for one in (config.router.target, *config.router.targets)
         }
@@ -232,13 +232,13 @@ class _Transparent:
         served.setdefault("*", VirtualHost((unknown,), "unknown"))
         router = replace(
             configs[0].router,
-            target=replace(self._listener.target, request_timeout_s=0.0),
+            target=replace(self._listener.router.target, request_timeout_s=0.0),
             targets=tuple(targets.values()),
             routes=RouteTable(tuple(served.values())),
             rate_limit=None,
         )
         stats = replace(configs[0].stats, upstream="external")
-        return replace(configs[0], router=router, stats=stats, transparent=self._config.transparent)
+        return replace(configs[0], router=router, stats=stats, transparent=self._rules)
 
 
 def _is_network(text: str) -> bool:

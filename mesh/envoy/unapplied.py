@@ -25,7 +25,7 @@ def report_unapplied(builder: Builder) -> None:
             builder.approximate(f"{key} in a gateway's Config", NOT_APPLIED)
         elif key in UPSTREAM_OVERRIDES:
             builder.approximate(f"{key} in the proxy's own Config", f"{NOT_APPLIED}; {_USE_UPSTREAM}")
-        elif sidecar.inbound is None:
+        elif not builder.inbound:
             builder.approximate(f"{key} without a public listener", NOT_APPLIED)
     for key in options.config.keys() - _KNOWN_KEYS:
         if key.startswith("envoy_"):
@@ -35,7 +35,7 @@ def report_unapplied(builder: Builder) -> None:
             builder.approximate(f"the unknown key {key!r} in an upstream's Config", "it has no effect")
     for setting in options.central_overrides:
         builder.approximate(f"{setting} in service-defaults", f"{NOT_APPLIED}; {_USE_UPSTREAM}")
-    served = {one.bind_port for one in sidecar.outbound if one.role == "upstream"}
+    served = {one.bind_port for one in builder.outbound if one.role == "upstream"}
     for name, port, key in options.upstream_settings:
         if port not in served:
             builder.approximate(f"{key} for the upstream {name}, which has no listener of its own", "it is not applied")

@@ -1,31 +1,33 @@
 """A listener described by its parts: downstream TLS, authorization, router, HTTP settings and statistics.
 
-A data plane builds its listeners from `ListenerConfig` and knows nothing about a sidecar's two directions. The wire
-format keeps `InboundListener` and `OutboundListener`, which older workers read, and `listener_config` converts them.
-Each filter chain of a `GatewayListener` becomes a `ListenerConfig` of its own.
+The worker's acceptors, Envoy's renderer and `mesh explain` read `ListenerConfig`. This module derives it from the wire
+format, whose `InboundListener`, `OutboundListener` and `FilterChain` the workers of earlier releases read too.
 """
 
-from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from mesh.authz.rules import SourceRule
-from mesh.filters.ext_authz import Delegation, ExtAuthzProvider, delegations
+from mesh.filters.ext_authz import Delegation, delegations
 from mesh.http.path import DEFAULT_POLICY, PathPolicy
 from mesh.jwt.rules import TokenRule
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
-from mesh.proxy.resources import ChainListener, Listener, server_names_of
+from mesh.proxy.resources import ChainListener, Listener, acting_as, chains_of, server_names_of
 from mesh.proxy.sidecar_config import (
     LOCAL_APPLICATION,
     AccessLogConfig,
+    ChainIdentity,
     EndpointConfig,
+    ExternalMatch,
     FilterChain,
+    GatewayListener,
     InboundListener,
     LimitsConfig,
     MtlsMode,
     OutboundListener,
+    OutboundRole,
     SidecarConfig,
     SidecarProtocol,
     SniRouting,
@@ -88,6 +90,7 @@ class RouterConfig(msgspec.Struct, frozen=True):
     tcp_routes: tuple[TcpRule, ...] = ()  # those that apply to the caller; without any, `target` gets all connections
     sni_routing: SniRouting | None = None  # replaces `tcp_routes`
     filter_targets: tuple[TargetConfig, ...] = ()  # filters call these, and no route does
+    all_tcp_routes: tuple[TcpRule, ...] = ()  # as configured, including those for other callers
 
 
 class EdgeConfig(msgspec.Struct, frozen=True):
@@ -155,6 +158,28 @@ class ListenerConfig(msgspec.Struct, frozen=True):
     transparent: TransparentConfig | None = None
     terminated_tls: TerminatedTls | None = None  # instead of `tls`, with certificates from outside the mesh
     is_chain: bool = False  # a gateway's filter chain, which gets its connections from a selector
+    bind_address: str = ""
+    bind_port: int = 0
+    # Only of an outbound listener. See `OutboundListener`.
+    role: OutboundRole | None = None
+    service: str = ""
+    external: ExternalMatch | None = None
+    aliases: tuple[str, ...] = ()
+    claimed: tuple[str, ...] = ()
+    on_demand: bool = False
+    # Only of a gateway's filter chain. See `FilterChain`.
+    server_names: tuple[str, ...] = ()
+    identity: ChainIdentity | None = None
+
+    @property
+    def port_name(self) -> str:
+        """The name of an inbound listener's service port, if the service names its ports."""
+        return "" if self.tls is None else self.tls.port_name
+
+    @property
+    def is_permissive(self) -> bool:
+        """True if the listener accepts both mTLS and plaintext."""
+        return self.tls is not None and self.tls.mode == "permissive"
 
 
 def listener_config(sidecar: SidecarConfig, listener: Listener) -> ListenerConfig:
@@ -166,18 +191,25 @@ def listener_config(sidecar: SidecarConfig, listener: Listener) -> ListenerConfi
     return _outbound(sidecar, listener)
 
 
-def authorization_config(
-    service: str, listener: InboundListener | FilterChain, providers: Iterable[ExtAuthzProvider]
-) -> AuthorizationConfig:
-    """Return the rules of a listener of `service`. `providers` are those of its proxy."""
+def inbound_configs(sidecar: SidecarConfig) -> list[ListenerConfig]:
+    """Return the inbound listener of each application port, with the default port's first."""
+    return [] if sidecar.inbound is None else [_inbound(sidecar, port) for port in sidecar.inbound.ports]
+
+
+def chain_configs(gateway: SidecarConfig, socket: GatewayListener) -> list[ListenerConfig]:
+    """Return the filter chains of one of a gateway's sockets."""
+    return [_chain(acting_as(gateway, one.chain), one) for one in chains_of(socket)]
+
+
+def _authorization(sidecar: SidecarConfig, listener: InboundListener | FilterChain) -> AuthorizationConfig:
     return AuthorizationConfig(
-        service,
+        sidecar.service,
         listener.intentions,
         listener.default_allow,
         listener.audit,
         listener.tokens,
         listener.route_claims if isinstance(listener, FilterChain) else (),
-        ext_authz=delegations(listener.intentions, providers) if listener.protocol == "http" else (),
+        ext_authz=delegations(listener.intentions, sidecar.ext_authz) if listener.protocol == "http" else (),
     )
 
 
@@ -195,7 +227,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
     return ListenerConfig(
         listener.protocol,
         tls=MeshTlsConfig(listener.mtls, listener.client_cert_fields, listener.port_name),
-        authorization=authorization_config(sidecar.service, listener, sidecar.ext_authz),
+        authorization=_authorization(sidecar, listener),
         router=RouterConfig(
             application,
             listener.bind_port,
@@ -214,6 +246,8 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         stats=_stats(sidecar, listener, "inbound"),
         connections_max=listener.connections_max,
         connection_defaults=sidecar.connection_defaults,
+        bind_address=listener.bind_address,
+        bind_port=listener.bind_port,
     )
 
 
@@ -234,6 +268,7 @@ def _outbound(sidecar: SidecarConfig, listener: OutboundListener) -> ListenerCon
             source_metadata=sidecar.service_metadata,
             locality=sidecar.locality,
             tcp_routes=rules_for_caller(listener.tcp_routes, sidecar.service_metadata),
+            all_tcp_routes=listener.tcp_routes,
         ),
         http=HttpConfig(
             sidecar.head_bytes_max,
@@ -248,6 +283,14 @@ def _outbound(sidecar: SidecarConfig, listener: OutboundListener) -> ListenerCon
         transparent=TransparentConfig(listener.mesh_only, listener.outside, listener.denied, listener.out_of_scope)
         if is_transparent
         else None,
+        bind_address=listener.bind_address,
+        bind_port=listener.bind_port,
+        role=listener.role,
+        service=listener.service,
+        external=external,
+        aliases=listener.aliases,
+        claimed=listener.claimed,
+        on_demand=listener.on_demand,
     )
 
 
@@ -260,7 +303,7 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
         chain.protocol,
         tls=MeshTlsConfig("strict", ("uri",)) if chain.mesh_tls else None,
         terminated_tls=chain.tls,
-        authorization=authorization_config(sidecar.service, chain, sidecar.ext_authz),
+        authorization=_authorization(sidecar, chain),
         router=RouterConfig(
             NO_TARGET,
             parent.port,
@@ -271,6 +314,7 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
             source_metadata=sidecar.service_metadata,
             locality=sidecar.locality,
             tcp_routes=rules_for_caller(chain.tcp_routes, sidecar.service_metadata) or _NO_TCP_ROUTES,
+            all_tcp_routes=chain.tcp_routes,
             sni_routing=chain.sni_routing,
             filter_targets=sidecar.filter_targets if chain.protocol == "http" else (),
         ),
@@ -294,6 +338,10 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
         connections_max=parent.connections_max,
         connection_defaults=defaults,
         is_chain=True,
+        bind_address=listener.bind_address,
+        bind_port=listener.bind_port,
+        server_names=chain.server_names,
+        identity=chain.identity,
     )
 
 

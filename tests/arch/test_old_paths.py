@@ -2,6 +2,7 @@
 
 import importlib
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -35,6 +36,23 @@ def test_old_imports_work_as_the_first_import_of_a_program():
         "from mesh.proxy.hashing import compile_hash\n"  # loaded by now, as a dependency
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_a_former_base_class_creates_its_only_subclass():
+    from agent.dataplane.io.ends import Ends
+
+    from agent.dataplane.io.connection import Connection
+    from mesh.http.head import RequestHead
+    from mesh.proxy.http_exchange import Exchange
+    from mesh.proxy.interfaces import Plan, RequestRecord
+
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        ends = Ends(sock)
+        assert (type(ends), ends.local_address) == (Connection, f"127.0.0.1:{sock.getsockname()[1]}")
+    request, forwarded = (RequestHead(b"GET", path, None, b"api", ()) for path in (b"/old", b"/new"))
+    record = RequestRecord(None, None, Plan(None), request, forwarded, 5.0, "allowed", None, None)
+    assert (type(record), record.forwarded, record.started_at) == (Exchange, forwarded, 5.0)
+    assert (isinstance(record, RequestRecord), isinstance(ends, RequestRecord)) == (True, False)
 
 
 def test_an_unknown_name_of_a_moved_module_is_still_an_error():

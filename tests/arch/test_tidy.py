@@ -1,4 +1,4 @@
-"""Rules that no linter knows: sizes, leftovers, and what importing a module may cost."""
+"""Rules that no linter knows: the size of functions, leftovers, and what importing a module may cost."""
 
 import ast
 import subprocess

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from agent.xds.records import ProxyRecords
 from mesh.authz import SourceRule
-from mesh.envoy.gateway import chain_name
+from mesh.envoy.gateway import chain_key
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
+from mesh.proxyconfig.listener import chain_configs
 from tests.support.agents.workers import Authority
 
 CA = Authority()
@@ -26,7 +27,7 @@ def test_access_that_is_withdrawn_while_the_agent_is_down_is_counted_once(tmp_pa
     (listener,) = gateway().gateway
     for _ in range(2):
         assert ProxyRecords(tmp_path).update(gateway("cart")).revocations == {
-            chain_name(listener, listener.chains[0]): 1
+            chain_key(chain_configs(gateway(), listener)[0]): 1
         }
 
 
@@ -55,4 +56,4 @@ def test_a_root_that_is_removed_before_its_leaves_expire_drains_the_mtls_chains(
     for _ in range(2):
         last = replace(signed, trust_roots_pem=(new.root.root_cert_pem,))
         record = ProxyRecords(tmp_path).update(last, now_s + removed_after_s)
-        assert [record.revocations[chain_name(listener, one)] for one in chains] == [count, 0]
+        assert [record.revocations[chain_key(one)] for one in chain_configs(last, listener)] == [count, 0]
