@@ -25,7 +25,7 @@ from mesh.resources.istio.authorization import AccessPolicy, Callers
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.external_hosts import shown
-from mesh.traffic.route import Forward, Mirror, WeightedTarget
+from mesh.traffic.route import Forward, SideTarget, WeightedTarget
 from mesh.traffic.service_resources import parse_service, service_label
 
 SUBJECTS_MAX = 500  # services in one diff
@@ -93,7 +93,7 @@ def _describe_service(service: str, config: EffectiveConfig, datacenter: str) ->
     for rule in rules:
         everything = "every other request" if len(rules) > 1 else "every request"
         asked = " or ".join(map(match_in_words, rule.matches)) or everything
-        ports = (*_ports(rule.action.targets if isinstance(rule.action, Forward) else ()), *_ports(rule.mirrors))
+        ports = _ports((*(rule.action.targets if isinstance(rule.action, Forward) else ()), *rule.side_targets))
         yield f"{asked}: {'; '.join((action_in_words(rule), *ports, *extras_in_words(rule)))}"
     if not rules:
         yield f"every request: to {shown(chain.target.name)}"
@@ -115,7 +115,7 @@ def _describe_remote_targets(chain: Chain) -> Iterator[str]:
             yield f"requests to {shown(target.name)}: sent to {', then '.join(places)}"
 
 
-def _ports(targets: Iterable[WeightedTarget | Mirror]) -> Iterator[str]:
+def _ports(targets: Iterable[WeightedTarget | SideTarget]) -> Iterator[str]:
     return (f"port {one.port} of {shown(one.target)}" for one in targets if one.port)
 
 

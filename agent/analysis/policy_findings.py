@@ -310,7 +310,7 @@ def _of_older_agents(document: Document, selected: Sequence[Workload], workloads
         is_stricter = document.kind == "AuthorizationPolicy" and older_spec(document.spec) is not None
         stricter = "cannot read all of its conditions on callers, and denies the calls that depend on them"
         if document.spec.get("action") == "CUSTOM":
-            stricter = "cannot ask a provider, and denies the calls that the policy matches"
+            is_stricter, stricter = True, "cannot ask a provider, and denies the calls that the policy matches"
         return _older_agents(selected, stricter if is_stricter else "may not enforce it as written")
     # Such an agent keeps only the selector of the policy, so targetRefs no longer limit it within the namespace.
     reached = workloads.selected_by(replace(document, spec={"selector": document.spec.get("selector")}))

@@ -4,6 +4,8 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from mesh.envoy.authorization.logic import all_but, regex
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import HEADERS_MAX, HTTP2_OPTIONS
@@ -14,6 +16,7 @@ from mesh.envoy.routes import add_routes
 from mesh.envoy.telemetry import UNSERVED_FILTER, UNSERVED_MAPPER, logging_fields, logs_destination
 from mesh.envoy.tracing import tracing_fields
 from mesh.filters.cors.envoy import CORS_FILTER
+from mesh.filters.ext_authz.envoy import final_filters, route_tables
 from mesh.filters.faults.envoy import FAULT_FILTER
 from mesh.filters.rate_limit.envoy import RATE_LIMIT, ROUTE_LIMIT_FILTER, http_rate_limit
 from mesh.proxy.app_unreachable import UNREACHED
@@ -50,7 +53,8 @@ def connection_manager(
 
     `filters` are HTTP filters that run before all others. `settings` replace fields of the connection manager.
     """
-    add_routes(builder, name, config)
+    for routes_name, table in route_tables(name, config).items():
+        add_routes(builder, routes_name, replace(config, router=replace(config.router, routes=table)))
     http, idle_s = config.http, config.router.idle_timeout_s
     if idle_s is None:  # Envoy cannot follow the calling proxy's timeout, and that proxy ends idle requests itself
         idle_s = IDLE_TIMEOUT_S if config.tls is None else CALL_IDLE_TIMEOUT_S
@@ -58,7 +62,7 @@ def connection_manager(
         builder.approximate("rejecting backslashes in paths", "Envoy converts them to slashes")
     fields: Json = {
         "stat_prefix": stat_prefix(config),
-        "rds": {"route_config_name": name, "config_source": ADS},
+        "rds": {"route_config_name": routes_name, "config_source": ADS},
         "http_filters": [*filters, *_routing_filters(builder, config)],
         "http_protocol_options": present(
             accept_http_10=True,
@@ -96,7 +100,7 @@ def connection_manager(
 
 
 def _routing_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
-    """Return the filters that routes configure. All are present, so that a new route never drains the listener."""
+    """Return the filters that routes configure. Only external authorization adds one, which drains the listener."""
     limit = config.router.rate_limit
     limits = [] if limit is None else [http_rate_limit(builder, limit)]
     return [
@@ -104,5 +108,6 @@ def _routing_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
         extension(ROUTE_LIMIT_FILTER, RATE_LIMIT, {"stat_prefix": "rate_limit"}),
         extension(CORS_FILTER, "filters.http.cors.v3.Cors"),
         extension(FAULT_FILTER, "filters.http.fault.v3.HTTPFault"),
+        *final_filters(builder, config),
         extension("envoy.filters.http.router", "filters.http.router.v3.Router"),
     ]

@@ -16,6 +16,7 @@ from mesh.envoy.matchers import header_matcher, route_matches
 from mesh.envoy.proto import added_header, fraction, present
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import attempts, filter_settings, resending_to_application
+from mesh.filters.ext_authz.envoy import rule_settings
 from mesh.filters.headers.envoy import header_changes
 from mesh.filters.mirror.envoy import mirror_policy
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
@@ -62,6 +63,7 @@ class _Routes:
     def __init__(self, builder: Builder, config: ListenerConfig, destinations: Mapping[str, Destination]) -> None:
         router, edge = config.router, config.http.edge
         self._builder = builder
+        self._config = config
         self._destinations = destinations
         self._to_application = router.to_application
         scheme = "http" if edge is None else edge.scheme
@@ -76,8 +78,10 @@ class _Routes:
         }
 
     def _routes(self, rule: Rule) -> Iterator[Json]:
+        settings = filter_settings(self._builder, rule)
+        settings |= rule_settings(self._builder, self._config, rule, self._destinations)
         common = {
-            **present(name=rule.name, typed_per_filter_config=filter_settings(self._builder, rule)),
+            **present(name=rule.name, typed_per_filter_config=settings),
             **header_changes(self._builder, rule.request_headers, rule.response_headers),
         }
         for written in rule.matches or (RouteMatch(),):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from mesh.authz import Policy, Verdict
 from mesh.authz.rules import claims_in
 from mesh.filters.base import Call, Downstream, HttpFilter
-from mesh.filters.ext_authz import Delegation, own_rules
+from mesh.filters.ext_authz.delegation import Delegation, own_rules
 from mesh.http.head import Origin, RequestHead
 from mesh.jwt.callers import Callers, Identified
 from mesh.proxy.replies import DENIED, Reply, bad_token
@@ -55,6 +55,10 @@ class AccessControl(ABC):
             http=self._http,
             audit=config.audit,
         )
+
+    def loggable(self, request: RequestHead) -> RequestHead:
+        """Return a request that has not reached the JWT filter, without the JWTs in its query."""
+        return request if self.jwt is None else self.jwt.without_query_tokens(request)
 
     @abstractmethod
     def authenticate(self, request: RequestHead) -> Identified | None:

@@ -45,7 +45,11 @@ class Outcome(NamedTuple):
 
 
 class Callouts(Protocol):
-    """The client with which filters call their proxy's `filter_targets`."""
+    """The client with which filters call their listener's targets, and their proxy's `filter_targets`."""
+
+    @property
+    def spiffe_id(self) -> str: ...
+    def unix_time(self) -> float: ...
 
     def send(
         self, target: str, head: RequestHead, body: bytes, timeout_s: float, done: Callable[[Outcome], None]
@@ -76,7 +80,9 @@ class Call:
     decision: str = ""  # the reason for the access log
     jwt: Identified | None = None
     verdict: Verdict | None = None
-    wait: Callable[[Resume], Pending] | None = None  # see `HttpFilter.on_request`
+    wait: Callable[[Resume], Pending | None] | None = None  # see `HttpFilter.on_request`
+    awaited_bytes: int = 0  # `wait` starts when this much of the request's body, or its end, has arrived
+    body: bytes = b""  # that part, for `wait`
     remaining: "tuple[HttpFilter, ...]" = ()  # the filters after the one that waits
     # Both run in the reverse order of the filters.
     header_hooks: "tuple[Callable[[Call, ResponseHead], ResponseHead], ...]" = ()
@@ -120,9 +126,9 @@ class HttpFilter(ABC):
         """Inspect or change a request, and return whether the next filter runs.
 
         To respond, set `call.reply` and return False. With True, the later filters still see that response. To see the
-        response, add hooks. To wait, a listener's filter sets `call.wait` to a function that starts the work, and
-        returns False. The work calls `Resume` later, never from within that function. The next filter then runs, unless
-        `call.reply` is set.
+        response, add hooks. To wait, set `call.wait` to a function that starts the work, and return False. The work
+        calls `Resume` later, never from within that function, which returns None if it has nothing to wait for. The
+        next filter then runs, unless `call.reply` is set. The filters of `route_filters` cannot wait.
         """
 
     def explain(self, call: Call) -> bool:

@@ -1,8 +1,8 @@
 """The request path: which filters run, in which order, and why. Workers and `mesh explain` run the same lists.
 
 A request has a normalized path, and at a gateway sanitized headers, before the listener's filters see it. It is then
-routed, and passes the filters of its route. Last, it gets the proxy's own headers, and the route's request header
-changes and rewrites. `mesh.envoy.http` gives Envoy's filters the same order.
+routed, and passes the filters of its route and the final filters. Last, it gets the proxy's own headers, and the
+route's request header changes and rewrites. `mesh.envoy.http` gives Envoy's filters the same order.
 """
 
 import random
@@ -17,6 +17,7 @@ from mesh.filters.mirror.filter import MirrorFilter
 from mesh.filters.rate_limit.filter import RateLimitFilter
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.router import Route
+from mesh.traffic.route import Rule
 
 Filters = tuple[HttpFilter, ...]
 
@@ -26,7 +27,8 @@ def listener_filters(access: AccessControl | None, bucket: TokenBucket | None, c
     filters: list[HttpFilter] = []
     if access is not None:
         # First, as in Istio: a provider can turn a session cookie into a JWT, and cannot overrule the later filters.
-        filters += [ExtAuthzFilter(one, callouts) for one in access.ext_authz]
+        first = [one for one in access.ext_authz if not one.provider.after_routing]
+        filters += [ExtAuthzFilter(one.provider, one.policies, callouts) for one in first]
         # Before authorization, because rules test the claims.
         if access.jwt is not None:
             filters.append(JwtFilter(access))
@@ -56,6 +58,16 @@ def route_filters(route: Route, bucket: TokenBucket | None, rng: random.Random) 
     if route.mirrors:
         filters.append(MirrorFilter(route.mirrors, rng))
     return tuple(filters)
+
+
+def final_filters(access: AccessControl | None, rule: Rule | None, callouts: Callouts | None) -> Filters:
+    """Return the filters that a request passes after those of its rule, if it has one. These can wait."""
+    # Last, as in Consul: a provider gets no request that is denied, over a limit or a CORS preflight.
+    delegated = () if access is None or (rule is not None and rule.skips_ext_authz) else access.ext_authz
+    providers = [one.provider for one in delegated if one.provider.after_routing]
+    if rule is not None and rule.ext_authz is not None:
+        providers.append(rule.ext_authz)
+    return tuple([ExtAuthzFilter(one, (), callouts) for one in providers])
 
 
 def run_filters(filters: Filters, call: Call) -> bool:

@@ -167,6 +167,14 @@ class Callers:
         """Return True if the request has a value in any header, query parameter or cookie configured for JWTs."""
         return bool(self._find(request))
 
+    def without_query_tokens(self, request: RequestHead) -> RequestHead:
+        """Return the request without the query parameters that are configured for JWTs, which are not validated."""
+        if not (self._queries and request.query):
+            return request
+        head = request.copy()
+        head.claims, head.query = request.claims, _without(request.query, frozenset(self._queries))
+        return head
+
     def identify(self, request: RequestHead, now_s: float) -> Identified:
         """Validate the request's JWTs at the Unix time `now_s`, using cached results where possible."""
         found = self._find(request)

@@ -43,7 +43,9 @@ _HOST_PATHS: Final = {
     "DestinationRule": ("host",),
     "Canary": ("host",),
 }
-_NAME_PATHS: Final = ("parentRefs.name", "rules.backendRefs.name", "rules.filters.requestMirror.backendRef.name")
+CALLING_FILTERS: Final = ("requestMirror", "externalAuth")  # the filters of a route that have a backend
+BACKEND_PATHS: Final = ("rules.backendRefs", *(f"rules.filters.{one}.backendRef" for one in CALLING_FILTERS))
+_NAME_PATHS: Final = tuple(f"{path}.name" for path in ("parentRefs", *BACKEND_PATHS))
 _KIND_PATHS: Final = tuple(f"{path.removesuffix('name')}kind" for path in _NAME_PATHS)
 
 
@@ -58,6 +60,7 @@ class _Resource(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     notes: tuple[str, ...] = ()
     dry_run_spec: dict[str, object] = {}
     full_spec: dict[str, object] = {}  # a policy's has the same selector as `spec`
+    provider_spec: dict[str, object] = {}  # likewise
     by_namespace: bool = False
     annotations: dict[str, str] = {}
     reviewed: bool = False
@@ -129,10 +132,13 @@ def _resource_scopes(resource: _Resource) -> Iterator[str]:
         case "HTTPRoute" | "GRPCRoute" | "TCPRoute" | "TLSRoute":
             if resource.full_spec:  # it has a gateway among its parents, and `spec` has the rest
                 yield GATEWAYS
-            kinds = {kind for path in _KIND_PATHS for kind in _strings(resource.full_spec, path)}
+            whole = resource.provider_spec or resource.full_spec
+            kinds = {kind for path in _KIND_PATHS for kind in _strings(whole, path)}
             if not kinds.isdisjoint(("ServiceEntry", "Hostname")):
-                spec = resource.full_spec
+                spec = whole
                 yield SERVICE_ENTRIES
+            elif spec and resource.provider_spec:
+                spec = whole
             for name in (name for path in _NAME_PATHS for name in _strings(spec, path)):
                 yield service_scope(name)
                 yield service_scope(name.rpartition(".")[2])  # route tables read `a.b` as the subset a of b

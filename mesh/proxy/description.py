@@ -247,7 +247,7 @@ def extras_in_words(rule: Rule) -> Iterable[str]:
         yield f"idle timeout {rule.timeouts.idle_s:g}s"
     if rule.retry is not None:
         yield retries_in_words(rule.retry)
-    for settings in (*rule.mirrors, rule.delay, rule.abort, rule.cors, rule.rate_limit):
+    for settings in (*rule.side_targets, rule.delay, rule.abort, rule.cors, rule.rate_limit):
         if settings is not None:
             yield settings.describe()
     yield from filter(None, (rule.request_headers.describe("request"), rule.response_headers.describe("response")))

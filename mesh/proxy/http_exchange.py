@@ -2,8 +2,9 @@
 
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
-response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer plus
-one read. `retry_attempts` handles a failed first attempt, and `mesh.filters.mirror` handles mirrored requests.
+response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer, or the
+part that a filter awaits, plus one read. `retry_attempts` handles a failed first attempt, and `mesh.filters.mirror`
+handles mirrored requests.
 """
 
 from collections.abc import Callable
@@ -53,7 +54,9 @@ RELAY_IDLE_TIMEOUT_S: Final = 3600.0  # the default idle timeout after an upgrad
 class Exchange(FirstAttempt):
     """The state machine of one request and its response. `begin` starts it."""
 
-    __slots__ = ("_again", "_early_head", "_held", "_relay", "idle_s", "mirrors", "request_deadline", "wait")
+    __slots__ = (
+        "_again", "_early_head", "_held", "_relay", "awaited_bytes", "idle_s", "mirrors", "request_deadline", "wait",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -76,6 +79,7 @@ class Exchange(FirstAttempt):
         self.request_deadline = _NEVER
         self.idle_s = plan.idle_s
         self.wait: Callable[[Exchange], Timer] | None = None  # starts the work of a filter, which ends with `resume`
+        self.awaited_bytes = 0  # of the body, before `wait` is called
         self._again: RetryAttempts | None = None
         self._held = False  # reading from the caller is paused
         self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
@@ -98,7 +102,7 @@ class Exchange(FirstAttempt):
         self._timer = None
         self.plan, self.request, self.forwarded = decided.plan, decided.request, decided.forwarded
         self.decision, self.context, self.request_hash = decided.decision, decided.context, decided.request_hash
-        self.idle_s, self.wait = decided.idle_s, decided.wait
+        self.idle_s, self.wait, self.awaited_bytes = decided.idle_s, decided.wait, decided.awaited_bytes
         self.delayed_until = self.dispatcher.reactor.now
         self._schedule(self.delayed_until)
 
@@ -114,11 +118,23 @@ class Exchange(FirstAttempt):
             self.request_deadline = self.started_at + self.plan.call_s
         self.near.set_deadline(min(self.request_deadline, now + self.idle_s))
         if self.wait is not None:
-            self._timer = self.wait(self)
+            self._await_filter()
         elif delay_s > 0.0:
             self.pause(delay_s, self._start)
         else:
             self._start()
+
+    def _await_filter(self) -> None:
+        """Start the filter's work if the part of the body that it needs has arrived, or else ask for more."""
+        if self.request_ended or self._retained_bytes >= self.awaited_bytes:
+            assert self.wait is not None
+            self.awaited_bytes = 0
+            self._timer = self.wait(self)
+        elif self._held:
+            self._held = False
+            self.near.resume_reading()
+        elif self.request.expects_continue and not self.bytes_received:
+            self.informational(ResponseHead(100))
 
     def _start(self) -> None:
         answer = self.plan.answer
@@ -133,7 +149,8 @@ class Exchange(FirstAttempt):
     def _retain(self, data: bytes) -> None:
         self._retained.append(data)
         self._retained_bytes += len(data)
-        if self._retained_bytes > self.plan.retry.policy.buffer_bytes_max and self.channel is None and not self._held:
+        is_full = self._retained_bytes > self.plan.retry.policy.buffer_bytes_max
+        if is_full and self.channel is None and not self._held and self._retained_bytes >= self.awaited_bytes:
             self._held = True
             self.near.pause_reading()
 
@@ -148,6 +165,8 @@ class Exchange(FirstAttempt):
         channel = self.channel
         if channel is None:
             self._retain(data)
+            if self.awaited_bytes:
+                self._await_filter()
             return
         if self.replayable:
             if self._retained_bytes + len(data) <= self.plan.retry.policy.buffer_bytes_max:
@@ -181,6 +200,8 @@ class Exchange(FirstAttempt):
             if data:
                 channel.write(data)
             self.start_try_timeout(channel)
+        elif self.awaited_bytes and not self.done:
+            self._await_filter()
 
     def caller_drained(self) -> None:
         """Resume the response, because the caller's connection is writable again."""

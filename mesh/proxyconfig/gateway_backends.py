@@ -25,7 +25,7 @@ from mesh.traffic.chain import Chain, compile_backend, followed_services, import
 from mesh.traffic.external_hosts import is_external, shown
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.remote_chains import with_all_datacenters
-from mesh.traffic.route import Forward, Rule, VirtualHost, WeightedTarget
+from mesh.traffic.route import Forward, Rule, SideTarget, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import parse_target, service_label
 from mesh.traffic.shift import Shift, shifted_rule
 from mesh.traffic.tcp_route import TcpRule
@@ -77,9 +77,8 @@ def _routed(given: Rule, shifts: Mapping[str, Shift]) -> _Routed:
     action, targets = rule.action, rule.action.targets if isinstance(rule.action, Forward) else ()
     if isinstance(action, Forward):
         action = replace(action, targets=_renamed(targets))
-    mirrored = [Backend(one.target, one.port) for one in rule.mirrors]
-    mirrors = tuple(replace(one, target=at.name, port=0) for one, at in zip(rule.mirrors, mirrored, strict=True))
-    return _Routed(given, replace(rule, action=action, mirrors=mirrors), (*_backends(targets), *mirrored))
+    named = replace(rule, action=action).with_side_targets(lambda target, port: Backend(target, port).name)
+    return _Routed(given, named, tuple(_backends((*targets, *rule.side_targets))))
 
 
 def routed_connections(rules: Iterable[TcpRule]) -> tuple[tuple[TcpRule, ...], tuple[Backend, ...]]:
@@ -89,7 +88,7 @@ def routed_connections(rules: Iterable[TcpRule]) -> tuple[tuple[TcpRule, ...], t
     return tuple(replace(rule, targets=_renamed(rule.targets)) for rule in rules), backends
 
 
-def _backends(targets: Iterable[WeightedTarget]) -> list[Backend]:
+def _backends(targets: Iterable[WeightedTarget | SideTarget]) -> list[Backend]:
     return [Backend(one.target, one.port) for one in targets]
 
 

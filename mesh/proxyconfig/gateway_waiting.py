@@ -10,7 +10,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import FilterChain, SidecarConfig
-from mesh.traffic.route import Forward, Mirror, Rule, WeightedTarget
+from mesh.traffic.route import Forward, Rule, SideTarget, WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 
 RuleT = TypeVar("RuleT", Rule, TcpRule)
@@ -73,9 +73,9 @@ def _rules(wanted: tuple[RuleT, ...], former: Sequence[RuleT], missing: set[str]
 
 
 def _targets(rule: Rule | TcpRule) -> Iterator[str]:
-    weighted: Iterable[WeightedTarget | Mirror]
+    weighted: Iterable[WeightedTarget | SideTarget]
     if isinstance(rule, TcpRule):
         weighted = rule.targets
     else:
-        weighted = (*rule.action.targets, *rule.mirrors) if isinstance(rule.action, Forward) else rule.mirrors
+        weighted = (*(rule.action.targets if isinstance(rule.action, Forward) else ()), *rule.side_targets)
     return (one.target for one in weighted)

@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.authz.rules import SourceRule
-from mesh.filters.ext_authz import Delegation, ExtAuthzProvider, delegations
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz.delegation import Delegation, delegations
 from mesh.http.path import DEFAULT_POLICY, PathPolicy
 from mesh.jwt.rules import TokenRule
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert

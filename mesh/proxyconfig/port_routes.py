@@ -119,8 +119,7 @@ class ChainPorts:
             action = rule.action
             if isinstance(action, Forward):
                 action = replace(action, targets=renamed(action.targets))
-            mirrors = tuple(replace(one, target=name_of(one.target, one.port), port=0) for one in rule.mirrors)
-            return replace(rule, action=action, mirrors=mirrors)
+            return replace(rule, action=action).with_side_targets(name_of)
 
         table, tcp_rules = RouteTable(), tuple[TcpRule, ...]()
         if is_http_like(protocol):

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from mesh.filters.ext_authz.stored import spec_without_provider
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.resources.gateway_api.parents import ROUTE_KINDS, older_route_spec
 from mesh.resources.istio.authorization_older import older_spec
@@ -17,6 +18,7 @@ _DRY_RUN_SPEC = "dry_run_spec"
 # Likewise for releases whose callers have no namespace: `spec` holds a stricter policy that they can read. For releases
 # without gateways, it holds the part of a route that is for sidecars.
 _FULL_SPEC = "full_spec"
+_PROVIDER_SPEC = "provider_spec"  # likewise for releases without external authorization, which read all of the above
 _BY_NAMESPACE = "by_namespace"  # marks a policy that was written for callers with namespaces
 _POLICY = "AuthorizationPolicy"
 _ROUTES = "VirtualService"
@@ -66,6 +68,8 @@ def entry_of(document: Document) -> ConfigEntry:
             del body[name]  # the entry stays as earlier releases wrote it
     if not body.pop("predates_namespaces") and document.kind == _POLICY:
         body[_BY_NAMESPACE] = True
+    if (failing := spec_without_provider(document.kind, body["spec"])) is not None:
+        body |= {"spec": failing, _PROVIDER_SPEC: body["spec"]}
     if body.pop("dry_run"):
         body |= {"spec": {"action": "DENY"}, _DRY_RUN_SPEC: body["spec"]}
     elif (older := _older_spec(document, body["spec"])) is not None:
@@ -95,6 +99,8 @@ def document_of(entry: ConfigEntry) -> Document:
         body = {**body, "spec": spec, "predates_namespaces": _BY_NAMESPACE not in body}
     elif _FULL_SPEC in body:
         body = {**body, "spec": body[_FULL_SPEC]}
+    if _PROVIDER_SPEC in body:
+        body = {**body, "spec": body[_PROVIDER_SPEC]}
     try:
         return msgspec.convert(body, Document)
     except msgspec.ValidationError:

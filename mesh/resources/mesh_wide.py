@@ -12,7 +12,7 @@ from msgspec.structs import astuple, replace
 
 from mesh.errors import ConfigError, InvalidField
 from mesh.filters.ext_authz import ExtAuthzProvider
-from mesh.filters.ext_authz.schema import providers_of
+from mesh.filters.ext_authz.istio import providers_of
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.resources.document import MESH_CONFIG, UNREADABLE, Document
 from mesh.resources.istio import telemetry

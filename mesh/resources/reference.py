@@ -13,7 +13,7 @@ from msgspec import inspect
 
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS, Kind
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape, described
-from mesh.traffic.neutral import ServiceTraffic
+from mesh.traffic.neutral import INTERNAL_FIELDS, ServiceTraffic
 
 _HEAD = """# Resource reference
 
@@ -163,7 +163,7 @@ def _structs(top: type) -> list[type]:
         match kind:
             case inspect.StructType(cls=cls, fields=fields) if cls not in found:
                 found.append(cls)
-                for field in fields:
+                for field in _public(fields):
                     visit(field.type)
             case inspect.UnionType(types=types):
                 for one in types:
@@ -175,11 +175,15 @@ def _structs(top: type) -> list[type]:
     return found
 
 
+def _public(fields: tuple[inspect.Field, ...]) -> Iterator[inspect.Field]:
+    return (field for field in fields if field.name not in INTERNAL_FIELDS)
+
+
 def _struct(struct: type, descriptions: _Descriptions) -> Iterator[str]:
     info = inspect.type_info(struct)
     assert isinstance(info, inspect.StructType)
     fields = {} if info.tag is None else {"type": f"`{info.tag}` | required"}
-    for field in info.fields:
+    for field in _public(info.fields):
         fields[field.name] = f"{_type(field.type)} | {'required' if field.required else f'`{_default(field)}`'}"
     _require_same(struct.__name__, {"_about", *fields}, descriptions)
     yield from (f"### {struct.__name__}", "", descriptions["_about"], "")

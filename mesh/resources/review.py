@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 
-from mesh.filters.ext_authz.schema import provider_faults
+from mesh.filters.ext_authz.istio import provider_faults
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import MESH_CONFIG, Document
 from mesh.resources.gateway_api import backend_tls, gateway_caveats, route_caveats

@@ -21,6 +21,7 @@ from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection, PoolPol
 from mesh.traffic.route import Forward, RouteTable
 
 SERVICE_TRAFFIC = "service-traffic"
+INTERNAL_FIELDS = ("ext_authz", "skips_ext_authz")  # of a rule; agents of earlier releases could not enforce them
 
 
 class TargetPolicy(msgspec.Struct, frozen=True):
@@ -59,13 +60,13 @@ def service_traffic(entry: ConfigEntry) -> ServiceTraffic:
 
 
 def target_names(routes: RouteTable) -> tuple[str, ...]:
-    """Return the distinct targets that the routes forward or mirror to, in order."""
+    """Return the distinct targets of the routes and of their filters, in order."""
     names: list[str] = []
     for host in routes.hosts:
         for rule in host.rules:
             if isinstance(rule.action, Forward):
                 names.extend(weighted.target for weighted in rule.action.targets)
-            names.extend(mirror.target for mirror in rule.mirrors)
+            names.extend(one.target for one in rule.side_targets)
     return tuple(dict.fromkeys(names))
 
 
@@ -75,13 +76,12 @@ def _check_names(given: object, value: object, where: str) -> None:
     Without this check, a misspelled field name would be silently ignored.
     """
     if isinstance(value, msgspec.Struct) and isinstance(given, dict):
+        valid = [name for name in value.__struct_fields__ if name not in INTERNAL_FIELDS]
         for name in given:
             if name == "type" and type(value).__struct_config__.tag is not None:
                 continue
-            if name not in value.__struct_fields__:
-                raise ConfigError(
-                    f"{where}: unknown field {name!r}; valid fields are {', '.join(value.__struct_fields__)}"
-                )
+            if name not in valid:
+                raise ConfigError(f"{where}: unknown field {name!r}; valid fields are {', '.join(valid)}")
             _check_names(given[name], getattr(value, name), f"{where}.{name}")
     elif isinstance(value, tuple) and isinstance(given, list):
         for position, (item, member) in enumerate(zip(given, value, strict=False)):

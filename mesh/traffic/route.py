@@ -5,9 +5,14 @@ longest `*.suffix`, then the longest `prefix.*`, then `*`. The first matching ru
 matches, the response is 404 with the flag NR. Header edits apply in this order: weighted target, rule, host, table.
 """
 
+from collections.abc import Callable
+from typing import TypeVar
+
 import msgspec
+from msgspec.structs import replace
 
 from mesh.filters.cors import Cors as Cors
+from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.filters.faults import Abort as Abort
 from mesh.filters.faults import Delay as Delay
 from mesh.filters.headers import HeaderEdits as HeaderEdits
@@ -99,6 +104,28 @@ class Rule(msgspec.Struct, frozen=True):
     request_headers: HeaderEdits = HeaderEdits()
     response_headers: HeaderEdits = HeaderEdits()
     mirror_keeps_host: bool = False
+    ext_authz: ExtAuthzProvider | None = None
+    skips_ext_authz: bool = False  # the listener's providers that are asked after routing do not apply
+
+    @property
+    def side_targets(self) -> "tuple[SideTarget, ...]":
+        """The settings of the rule's filters that call a `target` at a `port`."""
+        return self.mirrors if self.ext_authz is None else (*self.mirrors, self.ext_authz)
+
+    def with_side_targets(self, name_of: Callable[[str, int], str]) -> "Rule":
+        """Return the rule with a name for each target and port of its filters."""
+        if not self.side_targets:
+            return self
+        mirrors, check = tuple(_at(one, name_of) for one in self.mirrors), self.ext_authz
+        return replace(self, mirrors=mirrors, ext_authz=None if check is None else _at(check, name_of))
+
+
+SideTarget = Mirror | ExtAuthzProvider
+_SideT = TypeVar("_SideT", Mirror, ExtAuthzProvider)
+
+
+def _at(settings: _SideT, name_of: Callable[[str, int], str]) -> _SideT:
+    return replace(settings, target=name_of(settings.target, settings.port), port=0)
 
 
 class VirtualHost(msgspec.Struct, frozen=True):

@@ -173,8 +173,8 @@ def _check_rule(rule: Rule, targets: Collection[str], place: Place) -> None:
     _check_timeouts(rule.timeouts, place.inside("timeouts"))
     if rule.retry is not None:
         _check_retry(rule.retry, place.inside("retry"))
-    for mirror in rule.mirrors:
-        mirror.check(targets, place)
+    for called in rule.side_targets:
+        called.check(targets, place)
     if rule.delay is not None:
         rule.delay.check(place)
     if rule.abort is not None:

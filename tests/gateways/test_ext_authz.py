@@ -14,21 +14,27 @@ import pytest
 
 from agent.xds.protos import from_dict, message_class
 from tests.support.agents.processes import wait_until
-from tests.support.agents.proxies import CALLEE, GATEWAY, WORKERS
+from tests.support.agents.proxies import BOTH, GATEWAY, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
+from tests.support.gateways import gateway_api
 from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh, listens
-from tests.support.gateways.istio_gateways import SELECTOR, gateway, routes, to
+from tests.support.gateways.istio_gateways import SELECTOR, gateway, prefix, routes, to
+from tests.support.host.loopback import loopback_address
 from tests.support.host.needs import needs
-from tests.support.resources.ext_authz import GRPC, custom, providers
+from tests.support.resources.ext_authz import GRPC, checked_route, custom, external_auth, providers
 
-pytestmark = run_on(WORKERS, GATEWAY, CALLEE)
+pytestmark = run_on(WORKERS, GATEWAY, BOTH)
 
 API = "envoy.service.auth.v3"
 HTTP = {"Kind": "service-defaults", "Name": "api", "Protocol": "http"}
 APPROVAL = {
-    "headers": [{"header": {"key": "x-user", "value": "ann"}}],
+    "headers": [{"header": {"key": name, "value": "ann"}} for name in ("x-user", "x-forwarded-client-cert", "host")],
     "headers_to_remove": ["authorization"],
-    "response_headers_to_add": [{"header": {"key": "x-checked", "value": "yes"}}],
+    "response_headers_to_add": [
+        {"header": {"key": "x-checked", "value": "yes"}},
+        {"header": {"key": "x-backend", "value": "other"}, "append_action": "ADD_IF_ABSENT"},
+        {"header": {"key": "x-absent", "value": "yes"}, "append_action": "OVERWRITE_IF_EXISTS"},
+    ],
     "query_parameters_to_set": [{"key": "user", "value": "ann"}],
     "query_parameters_to_remove": ["secret"],
 }
@@ -62,15 +68,25 @@ class Authorization:
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory, proxies):
     with gateway_mesh(tmp_path_factory.mktemp("authz")) as mesh:
-        mesh.gateway("ingress", **SELECTOR)
         mesh.backend("api")
         mesh.backend("login", echo=False)
         mesh.provider = Authorization(mesh.backend("authz", echo=False))
-        mesh.apply(HTTP, gateway(), routes("api", ["*"], to("api")))
-        mesh.wait()
-        proxies.start_gateway(mesh.agent, "ingress")
-        proxies.start(callees=[(mesh.agent, "api")])
-        mesh.places = {WORKERS: ("ingress", "api"), GATEWAY: ("ingress",), CALLEE: ("api",)}[proxies.name]
+        mesh.backend("echo")
+        upstream = {"DestinationName": "api", "LocalBindAddress": (address := loopback_address())}
+        sidecar = {"Port": 21000, "Proxy": {"Upstreams": [upstream | {"LocalBindPort": mesh.port(80)}]}}
+        web = {"Name": "web", "Address": address, "Port": 8080, "Connect": {"SidecarService": sidecar}}
+        mesh.agent.put("/v1/agent/service/register", web)
+        mesh.addresses["web"] = address  # for requests to its upstream
+        mesh.gateway("edge")
+        mesh.gateway("ingress", **SELECTOR)
+        mesh.apply(HTTP, gateway(), routes("api", ["*"], to("api", prefix("/admin"), prefix("/public"))))
+        mesh.apply(gateway_api.gateway(), {"Kind": "service-defaults", "Name": "authz", "Protocol": "grpc"})
+        mesh.wait(path="/public")
+        for name in ("edge", "ingress"):
+            proxies.start_gateway(mesh.agent, name)
+        proxies.start([(mesh.agent, "web")], [(mesh.agent, "api")])
+        mesh.places = {WORKERS: ("ingress", "api"), GATEWAY: ("ingress",), BOTH: ("api",)}[proxies.name]
+        mesh.callers = {WORKERS: ("edge", "web"), GATEWAY: ("edge",), BOTH: ("web",)}[proxies.name]
         yield mesh
         mesh.provider.server.stop(0)
 
@@ -98,6 +114,10 @@ def test_a_grpc_provider_denies_and_changes_requests(mesh):
             received, check = allowed.received, mesh.provider.checks[-1]
             assert (received["path"], received["headers"]["x-user"]) == ("/admin?a=b&user=ann", "ann")
             assert ("authorization" in received["headers"], allowed.headers["x-checked"]) == (False, "yes")
+            assert (allowed.backend, "x-absent" in allowed.headers) == ("api", False)
+            assert "ann" not in (received["headers"]["host"], received["headers"].get("x-forwarded-client-cert"))
+            assert check.destination.principal.rpartition("/svc/")[2] == ("api" if place == "api" else "")
+            assert check.request.time.seconds > 0
             asked = check.request.http
             assert (asked.method, asked.host, asked.path) == ("POST", "shop.test", "/admin?secret=1&a=b")
             assert "forged" not in asked.headers.get("x-forwarded-client-cert", "")
@@ -115,6 +135,75 @@ def test_a_large_body_waits_for_the_decision(mesh):
         with protected(mesh, place, providers(GRPC), until=401), closing(connection):
             connection.request("POST", "/admin", body, {"authorization": "ann"})
             assert json.load(connection.getresponse())["headers"]["content-length"] == str(len(body))
+
+
+def post(mesh, body, gateway="ingress"):
+    with closing(http.client.HTTPConnection(mesh.addresses[gateway], mesh.port(80), WAIT_S)) as connection:
+        connection.request("POST", "/admin", body, {"authorization": "ann", "x-other": "a"})
+        return connection.getresponse().status
+
+
+def test_a_check_has_the_beginning_of_the_body(mesh):
+    body = {"maxRequestBytes": 100_000, "allowPartialMessage": True, "packAsBytes": True}
+    for place in mesh.places:
+        with protected(mesh, place, providers(GRPC, includeRequestBodyInCheck=body), until=401):
+            assert post(mesh, b"\xff" * 500_000) == 200
+            assert mesh.provider.checks[-1].request.http.raw_body == b"\xff" * 100_000
+
+
+def test_a_gateway_checks_a_request_that_has_no_route(mesh):
+    if "ingress" in mesh.places:
+        policy = custom("/admin*", "/login", app="ingress")
+        with protected(mesh, "ingress", providers(GRPC), until=401):
+            mesh.apply(policy)
+            mesh.wait(path="/login", until=401)
+            assert mesh.request(path="/login", headers={"authorization": "ann"}).status == 404
+
+
+@contextmanager
+def routed(mesh, caller, *filters, until):
+    """Give /admin these filters at the Gateway `edge` or in the sidecar of `web`."""
+    parent = {"name": "edge"} if caller == "edge" else None
+    mesh.apply(checked_route(*filters, parent=parent))
+    try:
+        mesh.wait(path="/admin", gateway=caller, until=until)
+        yield
+    finally:
+        mesh.apply(checked_route(parent=parent), method="DELETE")
+        mesh.wait(
+            path="/admin", gateway=caller, until=404 if parent else lambda one: "x-user" not in one.body and one.backend
+        )
+
+
+def test_a_rule_asks_a_grpc_provider(mesh):
+    check = external_auth("GRPC", grpc={"allowedHeaders": ["Authorization"]}, forwardBody={"maxSize": 4})
+    for caller in mesh.callers:
+        with routed(mesh, caller, check, until=401):
+            assert (post(mesh, b"12345", caller), post(mesh, b"1234", caller)) == (413, 200)
+            asked = mesh.provider.checks[-1].request.http
+            assert (asked.body, set(asked.headers)) == ("1234", {"authorization", "x-envoy-auth-partial-body"})
+            statuses = [mesh.request(path="/admin", gateway=caller, headers={"authorization": "fail"}).status]
+            assert [*statuses, mesh.request(gateway=caller).status] == [403, 200]
+
+
+def test_a_rule_copies_all_headers_of_an_approval_but_its_framing(mesh):
+    for caller in mesh.callers:
+        check = external_auth(name="echo", http={"allowedHeaders": ["x-status"]})
+        with routed(mesh, caller, check, until=lambda one: "echo" in one.body):
+            headers = mesh.request(path="/admin", gateway=caller).received["headers"]
+            assert (headers["x-backend"], headers.get("content-length", "0")) == ("echo", "0")
+            denied = mesh.request(path="/admin", gateway=caller, headers={"x-status": "401"})
+            assert (denied.status, denied.backend) == (401, "echo")
+
+
+def test_an_open_connection_is_never_unchecked_after_a_rule_gets_a_provider(mesh):
+    for caller in mesh.callers:
+        connection = http.client.HTTPConnection(mesh.addresses[caller], mesh.port(80), WAIT_S)
+        with routed(mesh, caller, until=200), closing(connection):
+            assert status_on(connection) == 200
+            mesh.apply(checked_route(external_auth("GRPC"), parent={"name": "edge"} if caller == "edge" else None))
+            mesh.wait(path="/admin", gateway=caller, until=401)
+            assert status_on(connection) in (401, 403)
 
 
 @pytest.mark.parametrize(("fail_open", "status"), [(False, 403), (True, 200)])
@@ -159,13 +248,14 @@ def test_oauth2_proxy_redirects_strangers_and_names_users(mesh, tmp_path):
             process.kill()
 
 
-def test_an_open_connection_follows_a_policy_that_is_added_or_removed(mesh):
-    def status_on(connection):
-        connection.request("GET", "/admin")
-        with connection.getresponse() as response:
-            response.read()
-            return response.status
+def status_on(connection):
+    connection.request("GET", "/admin")
+    with connection.getresponse() as response:
+        response.read()
+        return response.status
 
+
+def test_an_open_connection_follows_a_policy_that_is_added_or_removed(mesh):
     before, during = (http.client.HTTPConnection(mesh.addresses["ingress"], mesh.port(80), WAIT_S) for _ in range(2))
     with closing(before), closing(during):
         assert status_on(before) == 200

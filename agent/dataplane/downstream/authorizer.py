@@ -15,7 +15,7 @@ from mesh.authz.observed import EdgeTable, ObservedListener
 from mesh.authz.rules import reads_addresses
 from mesh.filters.access import INVALID_JWT, AccessControl, tested_claims
 from mesh.filters.base import Call
-from mesh.filters.ext_authz import Delegation
+from mesh.filters.ext_authz.delegation import Delegation
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers, Identified
 from mesh.jwt.rules import TokenRule

@@ -1,6 +1,7 @@
 """The requests that HTTP filters send to other services. They use the pools, limits and metrics of targets."""
 
 import random
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -17,6 +18,11 @@ from mesh.proxy.interfaces import Plan, RequestRecord
 BODY_BYTES_MAX: Final = 256 * 1024  # of a response; the rest is discarded
 
 
+class _CalloutCaller(MirrorCaller):
+    def pause_reading(self) -> None:
+        """Do nothing, because the whole body has been given."""
+
+
 class _Callout(SideRequests):
     """One request, whose response is collected."""
 
@@ -28,7 +34,7 @@ class _Callout(SideRequests):
         self._timer: Timer | None = None
 
     def start(self, target: PooledTarget, head: RequestHead, body: bytes, timeout_s: float) -> None:
-        plan, caller = Plan(target, request_timeout_s=timeout_s), MirrorCaller(self.reactor)
+        plan, caller = Plan(target, request_timeout_s=timeout_s), _CalloutCaller(self.reactor)
         plan.filter_body = self._collect
         self._exchange = exchange = Exchange(caller, self, plan, head, self.reactor.now)
         caller.begin(exchange, body, ended=True)
@@ -57,9 +63,14 @@ class _Callout(SideRequests):
 class ListenerCallouts:
     """The `Callouts` of one listener. `find_target` returns its targets by name."""
 
-    def __init__(self, reactor: Reactor, find_target: Callable[[str], PooledTarget | None]) -> None:
+    def __init__(self, reactor: Reactor, find_target: Callable[[str], PooledTarget | None], spiffe_id: str) -> None:
+        self.spiffe_id = spiffe_id
         self._reactor = reactor
         self._find_target = find_target
+
+    def unix_time(self) -> float:
+        """Return the Unix time in seconds."""
+        return time.time()
 
     def send(
         self, target: str, head: RequestHead, body: bytes, timeout_s: float, done: Callable[[Outcome], None]

@@ -23,7 +23,7 @@ from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.filters.access import with_origin
 from mesh.filters.base import Call
-from mesh.filters.chain import Filters, listener_filters, run_filters
+from mesh.filters.chain import Filters, final_filters, listener_filters, run_filters
 from mesh.http.events import Rejected
 from mesh.http.head import Headers, RequestHead
 from mesh.http.path import DEFAULT_POLICY
@@ -32,6 +32,7 @@ from mesh.proxy.access_log.connection import refused_input
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Caller, Plan, RequestRecord, Timer
+from mesh.proxy.router import Route
 from mesh.proxyconfig.listener import ListenerConfig
 
 # How long a request in flight may continue after a policy change denies it. Equal to the default request timeout.
@@ -59,7 +60,10 @@ class HttpAcceptor(BaseAcceptor):
         self.unreached: Headers = ()  # see `mesh.proxy.app_unreachable`
         self.edge: Edge | None = None  # set if the clients are outside the mesh
         self.is_edge = False
+        self._callouts: ListenerCallouts | None = None
         self._filters: Filters = ()
+        self._final_filters: dict[Route | None, Filters] = {}  # built at a route's first request
+        self._has_final_filters = False
         self._headers = RequestHeaders(tls, stats)
         self._path_policy = DEFAULT_POLICY
         self._default_authority = b""
@@ -84,8 +88,11 @@ class HttpAcceptor(BaseAcceptor):
                 if accepted.session is not None:
                     accepted.session.set_path_policy(self._path_policy)
         super().update(config, identity)
-        self._filters = listener_filters(
-            self.authorizer, self.router.bucket, ListenerCallouts(self.reactor, self.router.find)
+        self._callouts = ListenerCallouts(self.reactor, self.router.find, identity.spiffe_id)
+        self._filters = listener_filters(self.authorizer, self.router.bucket, self._callouts)
+        self._final_filters, routing = {}, self.router.routing
+        self._has_final_filters = bool(final_filters(self.authorizer, None, None)) or (
+            routing is not None and routing.has_final_filters
         )
 
     def enforce_policy(self) -> None:
@@ -104,8 +111,10 @@ class HttpAcceptor(BaseAcceptor):
         for accepted in tuple(self.accepted):
             meets_tls = self.tls.allows(accepted)
             for exchange in accepted.exchanges:
-                if authorizer is None or (relays_only and not exchange.relaying) or exchange.wait is not None:
-                    continue  # a request that waits is authorized when it resumes
+                if authorizer is None or (relays_only and not exchange.relaying):
+                    continue
+                if exchange.wait is not None and not exchange.decision:
+                    continue  # it is authorized when it resumes
                 verdict = authorizer.policy.verdict(accepted.caller, with_origin(exchange.request, accepted))
                 if not (meets_tls and verdict.allowed):
                     self.metrics.denied += 1
@@ -175,38 +184,70 @@ class HttpAcceptor(BaseAcceptor):
         if self.edge is not None:
             request, own = self.edge.admit(accepted, request, now)
             if own is not None:
-                return Exchange(caller, self, self.router.local_plan(own), request, now)
+                return Exchange(caller, self, self.router.local_plan(own), self._loggable(request), now)
         call = Call(accepted, request, now)
         if self._filters and not run_filters(self._filters, call):
-            return self._stopped(caller, accepted, call)
-        return self._routed(caller, accepted, call)
+            return self._stopped(caller, accepted, call, None)
+        return self._routed(caller, accepted, call, None)
 
-    def _stopped(self, caller: Caller, accepted: HttpAccepted, call: Call) -> Exchange:
-        """Return the exchange of a request to which a filter has responded, or for which it waits."""
+    def _stopped(self, caller: Caller, accepted: HttpAccepted, call: Call, routed: Plan | None) -> Exchange:
+        """Return the exchange of a request to which a filter has responded, or for which it waits.
+
+        `routed` is the request's plan if that filter is one of the final ones.
+        """
         assert call.reply is not None or call.wait is not None, "a filter that stops a request responds or waits"
         plan = Plan(self.target, answer=call.reply)
+        if routed is not None:
+            plan.target, plan.route, plan.dress = routed.target, routed.route, routed.dress
         add_hooks(plan, call, first=False)
-        exchange = Exchange(caller, self, plan, call.request, call.now, decision=call.decision)
+        request = call.request if call.verdict is not None else self._loggable(call.request)
+        exchange = Exchange(caller, self, plan, request, call.now, decision=call.decision)
         if call.wait is not None:
-            exchange.wait = partial(self._wait, accepted, call)
+            exchange.wait = partial(self._wait, accepted, call, routed, with_body=call.awaited_bytes > 0)
+            exchange.awaited_bytes, call.awaited_bytes = call.awaited_bytes, 0
         return exchange
 
-    def _wait(self, accepted: HttpAccepted, call: Call, exchange: Exchange) -> Timer:
+    def _loggable(self, request: RequestHead) -> RequestHead:
+        return request if self.authorizer is None else self.authorizer.loggable(request)
+
+    def _wait(
+        self, accepted: HttpAccepted, call: Call, routed: Plan | None, exchange: Exchange, *, with_body: bool
+    ) -> Timer:
         start, call.wait = call.wait, None
         assert start is not None
-        return start(partial(self._resume, accepted, call, exchange))
+        resume = partial(self._resume, accepted, call, routed, exchange)
+        if with_body:
+            call.body, call.forwarded = exchange.replay, call.forwarded.copy()
+            call.forwarded.expects_continue = False  # the exchange has asked for the body
+        pending, call.body = start(resume), b""
+        return self.reactor.call_at(self.reactor.now, resume) if pending is None else pending
 
-    def _resume(self, accepted: HttpAccepted, call: Call, exchange: Exchange) -> None:
+    def _resume(self, accepted: HttpAccepted, call: Call, routed: Plan | None, exchange: Exchange) -> None:
         call.now = self.reactor.now
         if call.reply is None and run_filters(call.remaining, call):
-            exchange.resume(self._routed(exchange.near, accepted, call))
+            exchange.resume(self._routed(exchange.near, accepted, call, routed))
         else:
-            exchange.resume(self._stopped(exchange.near, accepted, call))
+            exchange.resume(self._stopped(exchange.near, accepted, call, routed))
 
-    def _routed(self, caller: Caller, accepted: HttpAccepted, call: Call) -> Exchange:
-        """Return the exchange of a request that has passed the listener's filters."""
-        router, request = self.router, call.request
-        plan = router.plan(request, accepted, call.now) if call.reply is None else Plan(self.target, answer=call.reply)
+    def _passes_final_filters(self, plan: Plan, call: Call) -> bool:
+        route = plan.route
+        if plan.answer is not None and (route is None or route.targets):
+            return True  # the response is not the route's own, such as a redirect
+        filters = self._final_filters.get(route)
+        if filters is None:
+            rule = None if route is None else route.rule
+            filters = self._final_filters[route] = final_filters(self.authorizer, rule, self._callouts)
+        return run_filters(filters, call)
+
+    def _routed(self, caller: Caller, accepted: HttpAccepted, call: Call, plan: Plan | None) -> Exchange:
+        """Return the exchange of a request that has passed the listener's filters, and with a `plan` the final ones."""
+        router = self.router
+        if plan is None:
+            reply = call.reply
+            plan = router.plan(call.request, accepted, call.now) if reply is None else Plan(self.target, answer=reply)
+            if self._has_final_filters and not self._passes_final_filters(plan, call):
+                return self._stopped(caller, accepted, call, plan)
+        request = call.request
         forwarded, plan, context = self._headers.apply(accepted, plan, call.forwarded)
         if router.routing is not None:
             forwarded = router.routing.forwarded(plan, request, forwarded, accepted)

@@ -110,6 +110,7 @@ class Routing:
         """Create the routing. Call `serve` next, and again after each change of the targets."""
         self._rows = rows
         self.router = router
+        self.has_final_filters = any(route.rule.ext_authz is not None for route in router.routes)
         self._find_target: Callable[[str], PooledTarget | None]
         self._default_plan: Plan
         self._plans: dict[Route, Plan] = {}  # cached for routes without per-request decisions
@@ -203,7 +204,7 @@ class Routing:
         if edits is not None and edits.reads_context:
             call.context = self._context(plan, request, accepted)
         run_filters(filters, call)
-        assert call.wait is None, "only the filters of a listener can wait"
+        assert call.wait is None, "the filters of a route cannot wait"
         if call.reply is not None:
             plan.answer = call.reply
         plan.delay_s, plan.mirrors = call.delay_s, call.mirrors

@@ -1,68 +1,79 @@
 """External authorization: another service, the provider, decides about a request. It speaks Envoy's `ext_authz` API.
 
-A CUSTOM AuthorizationPolicy reaches a proxy as a DENY policy that names a provider. Only a listener that runs this
-filter for the policy lifts the denial. Wherever the provider cannot be asked, the matching calls are therefore denied:
-on a TCP listener, without a definition of the provider, and by workers of earlier releases, which ignore its name.
-
-`schema` reads Istio's form, `render` adds the providers to a proxy's configuration, `filter` asks them over HTTP or
-`grpc`, and `envoy` makes Envoy do the same.
+| Module | Purpose |
+|---|---|
+| `istio`, `gateway_api`, `consul` | Read each API's form into an `ExtAuthzProvider` |
+| `delegation` | Attaches providers to a listener. The Gateway API's belong to a `Rule` instead. |
+| `stored` | The form of a resource that earlier releases read |
+| `render` | Adds a listener's providers to a proxy's configuration |
+| `filter`, `grpc`, `decision` | Ask a provider, and apply its decision |
+| `envoy` | Makes Envoy do the same |
 """
 
-from collections.abc import Iterable, Sequence
+import re
+from collections.abc import Collection
+from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
-from mesh.authz.policy_rules import PolicyRules
-from mesh.authz.rules import SourceRule
+from mesh.filters.checks import TOKEN, Place
+from mesh.traffic.external_hosts import shown
+
+TIMEOUT_S: Final = 10.0  # with Istio's default of 10 minutes, a hung provider would hold every request
+BODY_BYTES_MAX: Final = 1024 * 1024  # of a request's body in a check, which the proxy holds in memory
+PATH_PREFIX: Final = re.compile(r"(?:/(?:[-A-Za-z0-9/._~!$&'()*+,;=:@]|%[0-9a-fA-F]{2})*)?")
 
 
 class ExtAuthzProvider(msgspec.Struct, frozen=True):
-    """An authorization service at the host `service`. It has failed if it does not decide within `timeout_s`.
+    """An authorization service. It has failed if it does not decide within `timeout_s`.
 
-    The fields after `status_on_error` are only for HTTP. Header names are in lower case, and may begin or end with `*`.
+    `target` is one of the proxy's `filter_targets`, or one of the listener's targets if the provider is a rule's.
+    Header names are in lower case. In the lists, they may begin or end with `*`.
     """
 
     name: str
-    service: str
+    target: str
+    service: str  # a host, or "" for `port` on the loopback address
     port: int
     is_grpc: bool
-    timeout_s: float
+    timeout_s: float = TIMEOUT_S
     fail_open: bool = False
     status_on_error: int = 403
+    after_routing: bool = False  # a listener's check is its last filter instead of its first
+    body_bytes_max: int = 0  # 0: the check has no body
+    truncates_body: bool = False  # otherwise a longer body gets 413
+    request_headers: tuple[str, ...] = ()  # of the request, for the check; empty with gRPC: all
+    added_headers: tuple[tuple[str, str], ...] = ()  # for the check or its gRPC metadata, with operators
+    # Only for gRPC.
+    authority: str = ""  # default: `service`
+    raw_body: bool = False  # send the body as bytes, not as UTF-8
+    # Only for HTTP.
     path_prefix: str = ""
-    request_headers: tuple[str, ...] = ()  # of the request, for the check
-    added_headers: tuple[tuple[str, str], ...] = ()  # for the check, with operators
-    upstream_headers: tuple[str, ...] = ()  # of an approval, for the application
+    upstream_headers: tuple[str, ...] = ()  # of an approval, which replace the request's
+    appended_headers: tuple[str, ...] = ()  # of an approval, which are added to the request's
     allowed_headers: tuple[str, ...] = ()  # of an approval, for the caller
     denied_headers: tuple[str, ...] = ()  # of a denial, for the caller; empty: all
 
     @property
-    def target(self) -> str:
-        """The name of the provider's target, which no route can have."""
-        return f"{self.name}:ext_authz"
+    def grpc_authority(self) -> str:
+        """The host name of a gRPC check."""
+        return self.authority or self.service or "localhost"
+
+    def describe(self) -> str:
+        """Describe a rule's provider for `mesh explain`."""
+        return f"if the authorization provider {shown(self.target)} allows it"
+
+    def check(self, targets: Collection[str], place: Place) -> None:
+        """Raise InvalidRoute unless a rule's provider is one of the listener's `targets`."""
+        place.inside(f"ext_authz {self.target!r}").require(self.target in targets, "not a target of this listener")
 
 
-class Delegation(msgspec.Struct, frozen=True):
-    """A provider, and the policies of one listener that select the requests for it."""
-
-    provider: ExtAuthzProvider
-    policies: tuple[PolicyRules, ...]
+def target_name(provider: str) -> str:
+    """Return the name for the target of a listener's provider, which no route can have."""
+    return f"{provider}:ext_authz"
 
 
-def delegations(rules: Sequence[SourceRule], providers: Iterable[ExtAuthzProvider]) -> tuple[Delegation, ...]:
-    """Return the providers that the rules name, with their policies. A dry run asks no provider."""
-    found = (
-        Delegation(provider, tuple(one for rule in rules for one in rule.policies if one.asks == provider.name))
-        for provider in providers
-    )
-    return tuple(one for one in found if one.policies)
-
-
-def own_rules(rules: tuple[SourceRule, ...], delegated: Sequence[Delegation]) -> tuple[SourceRule, ...]:
-    """Return the rules without the policies that these providers decide."""
-    if not delegated:
-        return rules
-    lifted = {policy for one in delegated for policy in one.policies}
-    kept = ((rule, tuple(one for one in rule.policies if one not in lifted)) for rule in rules)
-    return tuple(replace(rule, policies=policies) for rule, policies in kept if policies or not rule.policies)
+def is_header_pattern(name: str) -> bool:
+    """Return whether a string is a header name, or a part of one with `*` at one end."""
+    bare = name[1:] if name.startswith("*") else name.removesuffix("*")
+    return TOKEN.fullmatch(bare) is not None and "*" not in bare

@@ -1,7 +1,15 @@
 """A provider's decision, whichever protocol has carried it."""
 
+from typing import Final
+
 from mesh.http.head import Headers
 from mesh.proxy.replies import Reply
+
+# The values of Envoy's `HeaderAppendAction`.
+APPEND: Final = 0
+ADD_IF_ABSENT: Final = 1
+OVERWRITE: Final = 2
+OVERWRITE_IF_PRESENT: Final = 3
 
 
 class Decision:
@@ -13,8 +21,7 @@ class Decision:
         self.added: Headers = ()
         self.removed_parameters: set[bytes] = set()  # of the query, likewise
         self.added_parameters: Headers = ()
-        self.response_removed: set[bytes] = set()
-        self.response_added: Headers = ()
+        self.response_edits: list[tuple[int, bytes, bytes]] = []  # an action, a name and a value
 
 
 def denial(status: int, headers: Headers, body: bytes) -> Decision:

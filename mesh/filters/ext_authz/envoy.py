@@ -1,26 +1,38 @@
-"""External authorization as Envoy's filters, two for each provider.
+"""External authorization as Envoy's filters.
 
-As in Istio, an RBAC filter that enforces nothing marks the requests that the policies match, and the mark enables the
-`ext_authz` filter. The listener's own RBAC filter denies a matching request without the mark, so the connections of a
-chain that is draining since the provider was added get no unchecked access.
+A listener has two for each provider. As in Istio, an RBAC filter that enforces nothing marks the requests that the
+policies match, and the mark enables the `ext_authz` filter. The listener's own RBAC filter denies a matching request
+without the mark, so the connections of a chain that is draining since the provider was added get no unchecked access.
+
+A rule's provider is configured in its routes, for one composite filter. Envoy ignores that configuration on a listener
+without the filter, such as one that is draining. Such a listener therefore has routes of its own, which deny.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
 from mesh.envoy.authorization.claims import has_metadata
 from mesh.envoy.authorization.logic import Condition, split_wildcard
 from mesh.envoy.builder import Builder
-from mesh.envoy.clusters import add_cluster
+from mesh.envoy.clusters import Destination, add_cluster
 from mesh.envoy.operators import envoy_format
 from mesh.envoy.proto import ERROR_STATUSES, discovered_filter, duration, extension, present, typed
 from mesh.envoy.resources import Json
 from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.headers.edits import PROTECTED
 from mesh.proxyconfig.listener import ListenerConfig
-from mesh.traffic.route import RouteTable
+from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 
-_RBAC = "filters.http.rbac.v3.RBAC"
+_RBAC: Final = "filters.http.rbac.v3.RBAC"
+_EXT_AUTHZ: Final = "filters.http.ext_authz.v3.ExtAuthz"
+_OF_RULES: Final = "mesh.ext_authz"
+_MUTATION_RULES: Final[Json] = {
+    "disallow_system": True,
+    "allow_envoy": True,
+    "disallow_expression": {"regex": b"|".join(sorted(PROTECTED)).decode()},
+}
 
 
 def _mark_prefix(provider: str) -> str:
@@ -34,55 +46,118 @@ def is_checked(provider: str) -> Condition:
 
 
 def ext_authz_filters(builder: Builder, name: str, config: ListenerConfig, marks: Sequence[Json | None]) -> list[Json]:
-    """Return the filters of a listener's providers. `marks` has the RBAC rules that select the requests of each."""
-    assert config.authorization is not None
+    """Return a listener's filters before JWT verification. `marks` has the RBAC rules for each provider's requests."""
     filters: list[Json] = []
-    for delegation, rules in zip(config.authorization.ext_authz, marks, strict=True):
-        provider = delegation.provider
+    for provider, rules in zip(_providers(config), marks, strict=True):
         marking = typed(_RBAC, present(shadow_rules=rules, shadow_rules_stat_prefix=_mark_prefix(provider.name)))
         marker = discovered_filter(builder.extensions, f"{name}/ext_authz/{provider.name}", marking)
         marker["config_discovery"]["default_config"] = typed(_RBAC)  # for draining chains, after its removal
-        fields = _check(builder, provider, config)
-        filters += marker, extension(f"mesh.ext_authz.{provider.name}", "filters.http.ext_authz.v3.ExtAuthz", fields)
+        filters += (marker,) if provider.after_routing else (marker, _listener_filter(builder, provider, config))
     return filters
 
 
-def _check(builder: Builder, provider: ExtAuthzProvider, config: ListenerConfig) -> Json:
+def final_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
+    """Return the filters just before the router."""
+    filters = [_listener_filter(builder, one, config) for one in _providers(config) if one.after_routing]
+    if _rules_ask(config.router.routes):
+        composite = extension("composite", "filters.http.composite.v3.Composite")
+        fields = {"extension_config": composite}
+        filters.append(extension(_OF_RULES, "common.matching.v3.ExtensionWithMatcher", fields))
+    return filters
+
+
+def rule_settings(builder: Builder, config: ListenerConfig, rule: Rule, clusters: Mapping[str, Destination]) -> Json:
+    """Return a route's entries in `typed_per_filter_config`."""
+    skipped = [one for one in _providers(config) if one.after_routing] if rule.skips_ext_authz else []
+    settings = {_filter_name(one): typed(f"{_EXT_AUTHZ}PerRoute", {"disabled": True}) for one in skipped}
+    if (provider := rule.ext_authz) is not None:
+        found = clusters[provider.target]
+        fields = _check(builder, provider, found.grpc_cluster if provider.is_grpc else found.cluster)
+        run = {"typed_config": extension("ext_authz", _EXT_AUTHZ, fields)}
+        action = extension("ext_authz", "filters.http.composite.v3.ExecuteFilterAction", run)
+        matcher = {"xds_matcher": {"on_no_match": {"action": action}}}
+        settings[_OF_RULES] = typed("common.matching.v3.ExtensionWithMatcherPerRoute", matcher)
+    return settings
+
+
+def route_tables(name: str, config: ListenerConfig) -> dict[str, RouteTable]:
+    """Return a listener's route tables by name, of which it uses the last. `name` is that of a listener's only one."""
+    table = config.router.routes
+    if (table.hosts or config.is_chain) and any(not one.after_routing for one in _providers(config)):
+        table = _routing_all(table)
+    if not _rules_ask(table):
+        return {name: table}
+
+    def denying(rule: Rule) -> Rule:
+        return rule if rule.ext_authz is None else Rule(DirectResponse(403), rule.name, rule.matches)
+
+    hosts = tuple(replace(host, rules=tuple(map(denying, host.rules))) for host in table.hosts)
+    return {name: replace(table, hosts=hosts), f"{name}/ext_authz": table}
+
+
+def _routing_all(table: RouteTable) -> RouteTable:
+    """Give every request a route. Envoy skips the check of one without, which a JWT's claims could route later."""
+    hosts = table.hosts if any("*" in one.domains for one in table.hosts) else (*table.hosts, VirtualHost((), "*"))
+    return replace(table, hosts=tuple(replace(one, rules=(*one.rules, Rule(DirectResponse(404)))) for one in hosts))
+
+
+def _providers(config: ListenerConfig) -> list[ExtAuthzProvider]:
+    return [] if config.authorization is None else [one.provider for one in config.authorization.ext_authz]
+
+
+def _rules_ask(table: RouteTable) -> bool:
+    return any(rule.ext_authz is not None for host in table.hosts for rule in host.rules)
+
+
+def _filter_name(provider: ExtAuthzProvider) -> str:
+    return f"mesh.ext_authz.{provider.name}"
+
+
+def _listener_filter(builder: Builder, provider: ExtAuthzProvider, config: ListenerConfig) -> Json:
     target = next(one for one in config.router.filter_targets if one.name == provider.target)
     outbound = replace(config, router=replace(config.router, to_application=False, routes=RouteTable()))
-    cluster, timeout, mark = (
-        add_cluster(builder, target, outbound),
-        duration(provider.timeout_s),
-        is_checked(provider.name),
-    )
+    fields, mark = _check(builder, provider, add_cluster(builder, target, outbound)), is_checked(provider.name)
     assert isinstance(mark, dict)
-    status = provider.status_on_error
+    fields |= present(filter_enabled_metadata=mark["metadata"], clear_route_cache=not provider.after_routing)
+    return extension(_filter_name(provider), _EXT_AUTHZ, fields)
+
+
+def _check(builder: Builder, provider: ExtAuthzProvider, cluster: str) -> Json:
+    status, timeout = provider.status_on_error, duration(provider.timeout_s)
     if status not in ERROR_STATUSES:
         builder.approximate(f"the status {status} of the provider {provider.name}", "Envoy responds with 403")
+    body = present(
+        max_request_bytes=provider.body_bytes_max,
+        allow_partial_message=provider.truncates_body,
+        pack_as_bytes=provider.raw_body,
+    )
     fields: Json = {
         "transport_api_version": "V3",
-        "filter_enabled_metadata": mark["metadata"],
         "failure_mode_allow": provider.fail_open,
         "status_on_error": {"code": status if status in ERROR_STATUSES else 403},
-        "clear_route_cache": True,
         "validate_mutations": True,
+        "decoder_header_mutation_rules": _MUTATION_RULES,
+        **present(allowed_headers=_names(provider.request_headers), with_request_body=body),
     }
-    if provider.is_grpc:
-        service = {"envoy_grpc": {"cluster_name": cluster, "authority": provider.service}, "timeout": timeout}
-        return fields | {"grpc_service": service}
     added = [{"key": name, "value": envoy_format(builder, value)} for name, value in provider.added_headers]
+    if provider.is_grpc:
+        client = {"cluster_name": cluster, "authority": provider.grpc_authority}
+        return fields | {"grpc_service": present(envoy_grpc=client, timeout=timeout, initial_metadata=added)}
     http = present(
-        server_uri={"uri": f"http://{provider.service}", "cluster": cluster, "timeout": timeout},
+        server_uri={"uri": f"http://{provider.grpc_authority}", "cluster": cluster, "timeout": timeout},
         path_prefix=provider.path_prefix,
         authorization_request=present(headers_to_add=added),
         authorization_response=present(
             allowed_upstream_headers=_names(provider.upstream_headers),
+            allowed_upstream_headers_to_append=_names(provider.appended_headers),
             allowed_client_headers=_names(provider.denied_headers),
             allowed_client_headers_on_success=_names(provider.allowed_headers),
         ),
     )
-    return fields | present(http_service=http, allowed_headers=_names(provider.request_headers))
+    return fields | {"http_service": http}
 
 
 def _names(names: Iterable[str]) -> Json:
-    return present(patterns=[{kind: text, "ignore_case": True} for kind, text in map(split_wildcard, names)])
+    """Return a `ListStringMatcher`. Envoy has no empty prefix or suffix."""
+    pairs = map(split_wildcard, names)
+    return present(patterns=[{kind: text} if text else {"safe_regex": {"regex": "[^:].*"}} for kind, text in pairs])

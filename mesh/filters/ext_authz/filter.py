@@ -4,23 +4,29 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
+from mesh.authz.policy_rules import PolicyRules
 from mesh.authz.policy_set import CallerPolicies, PolicySet
 from mesh.authz.verdict import Verdict
 from mesh.errors import ConfigError, ProtocolError
 from mesh.filters.access import with_origin
 from mesh.filters.base import Call, Callouts, HttpFilter, Outcome, Pending, Resume
-from mesh.filters.ext_authz import Delegation
-from mesh.filters.ext_authz.decision import Decision, denial
-from mesh.filters.ext_authz.grpc import check_request, check_response
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz.decision import ADD_IF_ABSENT, APPEND, OVERWRITE_IF_PRESENT, Decision, denial
+from mesh.filters.ext_authz.grpc import check_head, check_request, check_response
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import PROTECTED, EditContext, compile_edits
 from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.names import ServiceRef
-from mesh.proxy.client_cert import without
+from mesh.proxy.client_cert_header import without
 from mesh.proxy.replies import Reply
 
 _UNMATCHED: Final = Verdict(allowed=True, rule="")
+_TOO_LARGE: Final = Reply(413, b"Payload Too Large", "", (), "request_payload_too_large")
+_PARTIAL_BODY: Final = b"x-envoy-auth-partial-body"
+_TO_REMOVE: Final = b"x-envoy-auth-headers-to-remove"
+# A caller's own x-forwarded-client-cert is among these, and has not been replaced yet.
+_NOT_COPIED: Final = PROTECTED | {_PARTIAL_BODY, _TO_REMOVE}
 _IN_QUERY: Final = "%!$'()*+,/:;?@"  # a provider's parameters may be escaped already
 
 
@@ -33,30 +39,35 @@ class _Names:
         self._suffixes = tuple([one[1:].encode() for one in names if one.startswith("*")])
 
     def among(self, headers: Headers) -> Headers:
-        return tuple([pair for pair in headers if pair[0] not in PROTECTED and self._has(pair[0])])
+        return tuple([pair for pair in headers if pair[0] not in _NOT_COPIED and self.has(pair[0])])
 
-    def _has(self, name: bytes) -> bool:
+    def has(self, name: bytes) -> bool:
         return name in self._exact or name.startswith(self._prefixes) or name.endswith(self._suffixes)
 
 
 class ExtAuthzFilter(HttpFilter):
-    """The check with one provider. It sees the request's headers, and the body waits unread."""
+    """The check with one provider, of the requests that the `policies` match. Without any, it checks all."""
 
-    def __init__(self, delegation: Delegation, callouts: Callouts | None) -> None:
-        provider = self._provider = delegation.provider
+    def __init__(
+        self, provider: ExtAuthzProvider, policies: tuple[PolicyRules, ...], callouts: Callouts | None
+    ) -> None:
+        self._provider = provider
         self._callouts = callouts
         self._policies: CallerPolicies | None = None
         try:
-            policies = PolicySet(delegation.policies, service="", http=True, audit=False)
-            self._policies = policies.for_caller(ServiceRef(""))  # they never name callers
+            if policies:  # they never name callers
+                self._policies = PolicySet(policies, service="", http=True, audit=False).for_caller(ServiceRef(""))
         except (ConfigError, UnicodeError):
             self._policies = None  # every request is checked
         self._added = compile_edits(HeaderEdits(set=provider.added_headers), response=False)
+        self._added_names = _Names(*dict(provider.added_headers))
         # Envoy adds the same names to these lists.
-        self._checked = _Names("authorization", *provider.request_headers, *dict(provider.added_headers))
-        self._upstream = _Names(*provider.upstream_headers)
-        self._allowed = _Names(*provider.allowed_headers)
+        listed = provider.request_headers
+        self._checked = _Names(*(listed or ("*",))) if provider.is_grpc else _Names("authorization", *listed)
         self._denied = _Names("www-authenticate", "location", *(provider.denied_headers or ("*",)))
+        self._upstream = _Names(*provider.upstream_headers)
+        self._appended = _Names(*provider.appended_headers)
+        self._allowed = _Names(*provider.allowed_headers)
 
     def _matches(self, call: Call) -> bool:
         policies = self._policies
@@ -65,7 +76,10 @@ class ExtAuthzFilter(HttpFilter):
     def on_request(self, call: Call) -> bool:
         if not self._matches(call):
             return True
-        call.wait = partial(self._check, call)
+        limit = 0 if call.request.upgrade else self._provider.body_bytes_max
+        if not (limit and self._rejects_body(call, call.request.content_length or 0)):
+            call.awaited_bytes = limit + 1 if limit else 0  # one more shows that the body is longer
+            call.wait = partial(self._check, call)
         return False
 
     def explain(self, call: Call) -> bool:
@@ -73,23 +87,43 @@ class ExtAuthzFilter(HttpFilter):
             call.notes += (f"if the authorization provider {self._provider.name} allows it",)
         return True
 
-    def _check(self, call: Call, resume: Resume) -> Pending:
-        provider, request, connection = self._provider, call.request, call.connection
-        headers = without(request.headers)  # the caller's own x-forwarded-client-cert has not been replaced yet
+    def _rejects_body(self, call: Call, length: int) -> bool:
+        """Respond with 413 if a body is too long for the check, and return whether it is."""
+        provider = self._provider
+        if provider.truncates_body or length <= provider.body_bytes_max:
+            return False
+        call.reply, call.decision = _TOO_LARGE, f"denied: the body is too large for the provider {provider.name}"
+        return True
+
+    def _check(self, call: Call, resume: Resume) -> Pending | None:
+        provider, request, callouts = self._provider, call.forwarded, self._callouts
+        assert callouts is not None, "only `explain` runs without them"
+        if self._rejects_body(call, len(call.body)):
+            return None
+        headers, body = self._checked.among(request.headers), call.body[: provider.body_bytes_max]
+        if body:
+            headers += ((_PARTIAL_BODY, b"true" if len(body) < len(call.body) else b"false"),)
         scheme = b"http" if request.origin is None else request.header(b"x-forwarded-proto") or b"http"
         if provider.is_grpc:
-            head, body = check_request(call, headers, scheme, provider.service.encode())
+            body = check_request(provider, call, headers, body, scheme, callouts.spiffe_id, callouts.unix_time())
+            head = check_head(provider, self._with_added((), call, scheme), body)
         else:
-            if self._added is not None:
-                context = EditContext(
-                    request, scheme.decode("latin-1"), connection.remote_address, connection.local_address,
-                    connection.peer_uri_san, requested_server_name=connection.server_name,
-                )  # fmt: skip
-                headers = self._added.apply(headers, context)
-            path, body = provider.path_prefix.encode() + request.path, b""
-            head = RequestHead(request.method, path, request.query, request.authority, self._checked.among(headers), 0)
-        assert self._callouts is not None, "only `explain` runs without them"
-        return self._callouts.send(provider.target, head, body, provider.timeout_s, partial(self._done, call, resume))
+            path, headers = provider.path_prefix.encode() + request.path, self._with_added(headers, call, scheme)
+            head = RequestHead(request.method, path, request.query, request.authority, headers, len(body))
+        return callouts.send(provider.target, head, body, provider.timeout_s, partial(self._done, call, resume))
+
+    def _with_added(self, headers: Headers, call: Call, scheme: bytes) -> Headers:
+        if self._added is None:
+            return headers
+        assert self._callouts is not None
+        connection = call.connection
+        context = EditContext(
+            call.forwarded, scheme.decode("latin-1"), connection.remote_address, connection.local_address,
+            connection.peer_uri_san, requested_server_name=connection.server_name,
+            started_at_s=self._callouts.unix_time(),
+        )  # fmt: skip
+        added = self._added_names.among(self._added.apply(without(call.forwarded.headers), context))
+        return tuple([pair for pair in headers if not self._added_names.has(pair[0])]) + added
 
     def _done(self, call: Call, resume: Resume, outcome: Outcome) -> None:
         failure = self._failure(outcome)
@@ -128,8 +162,12 @@ class ExtAuthzFilter(HttpFilter):
         if head.status != 200:
             return denial(head.status, self._denied.among(head.headers), outcome.body)
         decision = Decision()
-        decision.added, decision.response_added = self._upstream.among(head.headers), self._allowed.among(head.headers)
-        decision.removed = {name for name, _ in decision.added}
+        listed = b",".join([value for name, value in head.headers if name == _TO_REMOVE])
+        removed, replacing = {one.strip() for one in listed.lower().split(b",")}, self._upstream.among(head.headers)
+        decision.removed = (removed - PROTECTED) | {name for name, _ in replacing}
+        added = replacing + self._appended.among(head.headers)
+        decision.added = tuple([pair for pair in added if pair[0] not in removed])
+        decision.response_edits = [(APPEND, name, value) for name, value in self._allowed.among(head.headers)]
         return decision
 
     def _apply(self, call: Call, decision: Decision) -> None:
@@ -137,7 +175,7 @@ class ExtAuthzFilter(HttpFilter):
             call.reply, call.decision = decision.reply, f"denied: the authorization provider {self._provider.name}"
             return
         call.request, call.forwarded = _changed(call.request, decision), _changed(call.forwarded, decision)
-        if decision.response_added:
+        if decision.response_edits:
             call.header_hooks += (partial(_changed_response, decision),)
 
 
@@ -146,6 +184,7 @@ def _changed(request: RequestHead, decision: Decision) -> RequestHead:
     removed = {name.replace(b"_", b"-") for name in decision.removed}
     kept = [pair for pair in request.headers if pair[0].replace(b"_", b"-") not in removed]
     head = request.with_headers((*kept, *decision.added))
+    head.claims = request.claims
     if decision.removed_parameters:
         parts = [] if not request.query else request.query.split(b"&")
         parts = [one for one in parts if unquote_to_bytes(one.partition(b"=")[0]) not in decision.removed_parameters]
@@ -156,5 +195,9 @@ def _changed(request: RequestHead, decision: Decision) -> RequestHead:
 
 
 def _changed_response(decision: Decision, call: Call, head: ResponseHead) -> ResponseHead:
-    kept = [pair for pair in head.headers if pair[0] not in decision.response_removed]
-    return head.with_headers((*kept, *decision.response_added))
+    headers = head.headers
+    for action, name, value in decision.response_edits:
+        others = tuple([pair for pair in headers if pair[0] != name])
+        if action != (ADD_IF_ABSENT if len(others) < len(headers) else OVERWRITE_IF_PRESENT):
+            headers = (*(headers if action == APPEND else others), (name, value))
+    return head.with_headers(headers)

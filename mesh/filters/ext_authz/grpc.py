@@ -3,16 +3,17 @@
 A worker does not load protobuf and Envoy's descriptors for two messages, so the fields are coded by their numbers.
 """
 
+import math
 from typing import Final
 
 from mesh.errors import ProtocolError
 from mesh.filters.base import Call
-from mesh.filters.ext_authz.decision import Decision, denial
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz.decision import APPEND, OVERWRITE, Decision, denial
 from mesh.filters.headers.edits import PROTECTED, is_valid_header
 from mesh.http.head import Headers, RequestHead
 
 _PATH: Final = b"/envoy.service.auth.v3.Authorization/Check"
-_CONTENT_TYPE: Final[Headers] = ((b"content-type", b"application/grpc"),)
 _FIXED_BYTES: Final = {1: 8, 5: 4}  # by wire type
 
 
@@ -22,6 +23,10 @@ def _varint(value: int) -> bytes:
         encoded.append(value & 127 | 128)
         value >>= 7
     return bytes(encoded) + bytes((value,))
+
+
+def _number(number: int, value: int) -> bytes:
+    return _varint(number << 3) + _varint(value)
 
 
 def _field(number: int, data: bytes) -> bytes:
@@ -35,36 +40,47 @@ def _string(number: int, data: bytes) -> bytes:
 
 def _peer(address: str, principal: str) -> bytes:
     host, _, port = address.rpartition(":")
-    socket = _string(2, host.strip("[]").encode()) + _varint(3 << 3) + _varint(int(port or "0"))
+    socket = _string(2, host.strip("[]").encode()) + _number(3, int(port or "0"))
     return _field(1, _field(1, socket)) + _string(4, principal.encode())
 
 
-def check_request(call: Call, headers: Headers, scheme: bytes, authority: bytes) -> tuple[RequestHead, bytes]:
-    """Return the head and the body of the call that asks about a request with these headers."""
-    request, connection = call.request, call.connection
+def check_request(
+    provider: ExtAuthzProvider, call: Call, headers: Headers, body: bytes, scheme: bytes, own_id: str, now_s: float
+) -> bytes:
+    """Return the message that asks about a request. `own_id` is the proxy's SPIFFE ID, and `now_s` the Unix time."""
+    request, connection = call.forwarded, call.connection
     named = {b":authority": request.authority, b":method": request.method, b":path": request.target, b":scheme": scheme}
+    if provider.request_headers:
+        named = {}
     for name, value in headers:
         named[name] = named[name] + (b"; " if name == b"cookie" else b",") + value if name in named else value
     http = (
-        _string(1, named.get(b"x-request-id", b"")),
+        _string(1, request.header(b"x-request-id") or b""),
         _string(2, request.method),
         *[_field(3, _string(1, name) + _string(2, value)) for name, value in named.items()],
         _string(4, request.target),
         _string(5, request.authority),
         _string(6, scheme),
-        _varint(9 << 3) + _varint(2**64 - 1 if request.content_length is None else request.content_length),
+        _number(9, 2**64 - 1 if request.content_length is None else request.content_length),
         _string(10, request.protocol.encode()),
+        _field(12, body) if provider.raw_body else _string(11, body),
     )
-    client = connection.remote_address
-    source = _peer(client if request.origin is None else request.origin.client_address(client), connection.peer_uri_san)
-    attributes = (
-        _field(1, source) + _field(2, _peer(connection.local_address, "")) + _field(4, _field(2, b"".join(http)))
-    )
-    message = _field(1, attributes)
-    body = b"\0" + len(message).to_bytes(4, "big") + message
-    head = RequestHead(b"POST", _PATH, None, authority, _CONTENT_TYPE, len(body), te_trailers=True)
+    timestamp = _number(1, int(now_s)) + _number(2, int(now_s % 1 * 1e9))
+    client, origin = connection.remote_address, request.origin
+    source = _peer(client if origin is None else origin.client_address(client), connection.peer_uri_san)
+    destination = _peer(connection.local_address, own_id if origin is None and connection.peer_uri_san else "")
+    asked = _field(1, timestamp) + _field(2, b"".join(http))
+    message = _field(1, _field(1, source) + _field(2, destination) + _field(4, asked))
+    return b"\0" + len(message).to_bytes(4, "big") + message
+
+
+def check_head(provider: ExtAuthzProvider, metadata: Headers, message: bytes) -> RequestHead:
+    """Return the headers of the call that sends a message."""
+    timeout = b"%dm" % min(math.ceil(provider.timeout_s * 1000), 99_999_999)  # gRPC allows eight digits
+    headers = ((b"content-type", b"application/grpc"), (b"grpc-timeout", timeout), *metadata)
+    head = RequestHead(b"POST", _PATH, None, provider.grpc_authority.encode(), headers, len(message), te_trailers=True)
     head.http2 = True
-    return head, body
+    return head
 
 
 class _Message:
@@ -108,9 +124,9 @@ class _Message:
         return _Message(b"".join(self.repeated(number)))
 
 
-def _header_options(options: list[bytes], removed: set[bytes], *, appends: bool) -> Headers:
-    """Return the headers of `HeaderValueOption`s, and add the names that they replace to `removed`."""
-    headers: Headers = ()
+def _header_options(options: list[bytes], default: int | None) -> list[tuple[int, bytes, bytes]]:
+    """Return the action, name and value of each `HeaderValueOption`. A `default` replaces its `append_action`."""
+    found: list[tuple[int, bytes, bytes]] = []
     for option in map(_Message, options):
         header = option.message(1)
         name, value = header.string(1).lower(), header.string(2) or header.string(3)
@@ -118,11 +134,11 @@ def _header_options(options: list[bytes], removed: set[bytes], *, appends: bool)
             continue
         if not is_valid_header(name, value):
             raise ProtocolError(f"its header {name.decode(errors='replace')!r} is invalid")
-        is_appended = appends and option.numbers.get(3, 0) < 2  # the other actions overwrite
-        if not (option.message(2).numbers.get(1, 0) if option.repeated(2) else is_appended):
-            removed.add(name)
-        headers += ((name, value),)
-    return headers
+        action = option.numbers.get(3, APPEND) if default is None else default
+        if option.repeated(2):
+            action = APPEND if option.message(2).numbers.get(1, 0) else OVERWRITE
+        found.append((action, name, value))
+    return found
 
 
 def check_response(body: bytes) -> Decision:
@@ -133,12 +149,16 @@ def check_response(body: bytes) -> Decision:
     if response.message(1).numbers.get(1, 0):
         denied = response.message(2)
         status = denied.message(1).numbers.get(1, 0)
-        headers = _header_options(denied.repeated(2), set(), appends=True)
+        headers = tuple([(name, value) for _, name, value in _header_options(denied.repeated(2), APPEND)])
         return denial(status if 200 <= status <= 599 else 403, headers, denied.string(3))
     approved, decision = response.message(3), Decision()
-    decision.removed = {name.lower() for name in approved.repeated(5)} - PROTECTED
-    decision.added = _header_options(approved.repeated(2), decision.removed, appends=False)
-    decision.response_added = _header_options(approved.repeated(6), decision.response_removed, appends=True)
-    decision.added_parameters = tuple([(one.string(1), one.string(2)) for one in map(_Message, approved.repeated(7))])
-    decision.removed_parameters = {*approved.repeated(8), *[name for name, _ in decision.added_parameters]}
+    # As in Envoy, a removal also applies to what the same response sets.
+    removed, edits = {name.lower() for name in approved.repeated(5)}, _header_options(approved.repeated(2), OVERWRITE)
+    decision.removed = (removed - PROTECTED) | {name for action, name, _ in edits if action == OVERWRITE}
+    decision.added = tuple([(name, value) for _, name, value in edits if name not in removed])
+    decision.response_edits = _header_options(approved.repeated(6), None)
+    removed = set(approved.repeated(8))
+    parameters = {one.string(1): one.string(2) for one in map(_Message, approved.repeated(7))}
+    decision.added_parameters = tuple([pair for pair in parameters.items() if pair[0] not in removed])
+    decision.removed_parameters = removed.union(parameters)
     return decision

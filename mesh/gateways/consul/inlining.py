@@ -234,6 +234,7 @@ def _merged(match: RouteMatch, branches: Sequence[_Branch]) -> Rule:
         cors=_agreed("CORS policies", (rule.cors for rule in rules)),
         rate_limit=_agreed("rate limits", (rule.rate_limit for rule in rules)),
         mirror_keeps_host=any(rule.mirror_keeps_host for rule in rules),
+        ext_authz=_agreed("ExternalAuth filters", (rule.ext_authz for rule in rules)),
     )
 
 

@@ -7,6 +7,7 @@ from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.resources.cluster import Cluster, Origin, objects_at
 from mesh.kubernetes.resources.kinds import Resource
 from mesh.kubernetes.resources.services import frontend_problem
+from mesh.model.scopes import BACKEND_PATHS
 from mesh.resources.gateway_api.backend_tls import BACKEND_TLS_POLICY
 from mesh.resources.gateway_api.gateway_schemas import GATEWAY_CLASS, REFERENCE_GRANT
 from mesh.resources.gateway_api.parents import (
@@ -33,9 +34,8 @@ def referenced(reference: Json, namespace: str, default_kind: str) -> Origin:
 
 
 def backends_of(route: Resource) -> list[Json]:
-    """Return a route's references to backends and mirrors."""
-    paths = ("rules.backendRefs", "rules.filters.requestMirror.backendRef")
-    return [backend for path in paths for backend in objects_at(route.spec, path)]
+    """Return a route's references to backends, including those of its filters."""
+    return [backend for path in BACKEND_PATHS for backend in objects_at(route.spec, path)]
 
 
 def backend_services(route: Resource) -> list[Key]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
+from mesh.model.scopes import CALLING_FILTERS
 from mesh.resources.gateway_api.parents import CORE_GROUPS, HOSTNAME, ISTIO_GROUP
 from mesh.resources.names import NameScope
 from mesh.resources.schema import Keys
@@ -29,14 +30,12 @@ def is_hostname(backend: Table) -> bool:
 
 
 def backend_references(spec: Table) -> Iterator[tuple[Keys, Table]]:
-    """Yield each backend and each mirror of a route, with its path."""
+    """Yield each backend of a route and of its filters, with its path."""
     for number, rule in enumerate(spec.tables("rules")):
         at: Keys = ("spec", "rules", number)
         for position, backend in enumerate(rule.tables("backendRefs")):
             yield (*at, "backendRefs", position), backend
         for position, one in enumerate(rule.tables("filters")):
-            if "requestMirror" in one:
-                yield (
-                    (*at, "filters", position, "requestMirror", "backendRef"),
-                    one.table("requestMirror").table("backendRef"),
-                )
+            for field in CALLING_FILTERS:
+                if field in one:
+                    yield (*at, "filters", position, field, "backendRef"), one.table(field).table("backendRef")

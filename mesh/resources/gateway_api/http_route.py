@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError, InvalidField
+from mesh.filters.ext_authz.gateway_api import rule_provider
 from mesh.filters.headers.edits import compile_value
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.resources.gateway_api import linkerd
@@ -196,6 +197,7 @@ def _rule(rule: Table, name: str, target_of: TargetOf, *, grpc: bool) -> Rule:
     mirrors = tuple(
         _mirror(one.table("requestMirror"), target_of) for one in rule.tables("filters") if "requestMirror" in one
     )
+    auth = filters.get("externalAuth")
     if "retry" not in rule:  # the only attempt has both limits, and the request timeout also covers the response body
         request_s = min(filter(None, (request_s, backend_s)), default=0.0)
     return Rule(
@@ -209,6 +211,7 @@ def _rule(rule: Table, name: str, target_of: TargetOf, *, grpc: bool) -> Rule:
         cors=_cors(filters["cors"]) if "cors" in filters else None,
         request_headers=request_headers,
         response_headers=_edits(filters, "responseHeaderModifier"),
+        ext_authz=None if auth is None else rule_provider(auth, target_of(auth.table("backendRef"))),
     )
 
 

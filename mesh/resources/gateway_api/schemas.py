@@ -1,5 +1,6 @@
 """Schemas of the Gateway API's routes."""
 
+from mesh.filters.ext_authz.gateway_api import filter_schema
 from mesh.resources.gateway_api.parents import GATEWAY, LISTENER_SET
 from mesh.resources.schema import Fields, Leaf, Many, Noted, Refused, Shape
 
@@ -69,7 +70,6 @@ FILTER_TYPES = {
 }
 _NO_EXTENSIONS = "extension filters are not supported; remove this filter"
 _RULE_ONLY = "a backend can only have header modifiers; move this filter to the `filters` of an HTTPRoute rule"
-_NO_EXTERNAL_AUTH = "this filter is not supported; use an AuthorizationPolicy with the action CUSTOM"
 _HEADER_FILTERS: dict[str, Shape] = {"requestHeaderModifier": _EDITS, "responseHeaderModifier": _EDITS}
 _BACKEND_FILTERS: dict[str, Shape] = {
     **_HEADER_FILTERS,
@@ -78,7 +78,7 @@ _BACKEND_FILTERS: dict[str, Shape] = {
     "urlRewrite": Refused(_RULE_ONLY),
     "cors": Refused(_RULE_ONLY),
     "extensionRef": Refused(_NO_EXTENSIONS),
-    "externalAuth": Refused(_NO_EXTERNAL_AUTH),
+    "externalAuth": Refused(_RULE_ONLY),
 }
 
 
@@ -150,7 +150,7 @@ HTTP_ROUTE = Fields(
                             "urlRewrite": Fields({"hostname": TEXT, "path": _NEW_PATH}, essential=("*",)),
                             "cors": _CORS,
                             "extensionRef": Refused(_NO_EXTENSIONS),
-                            "externalAuth": Refused(_NO_EXTERNAL_AUTH),
+                            "externalAuth": filter_schema(_BACKEND),
                         }
                     ),
                     "backendRefs": _BACKENDS,

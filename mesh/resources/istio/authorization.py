@@ -17,7 +17,7 @@ from mesh.authz.policy_rules import PolicyRule as PolicyRule
 from mesh.authz.policy_rules import PolicyRules
 from mesh.authz.principals import PrincipalList
 from mesh.errors import ConfigError
-from mesh.filters.ext_authz.schema import provider_name
+from mesh.filters.ext_authz.istio import provider_name
 from mesh.model.intention import WILDCARD
 from mesh.model.permission import PORT, ValueList
 from mesh.resources.document import UNREADABLE, Document

@@ -16,9 +16,6 @@ _Object: TypeAlias = Mapping[str, Any]
 
 def older_spec(spec: _Object) -> dict[str, object] | None:
     """Return the spec for older agents, or None if they can read the callers in this one."""
-    if spec.get("action") == "CUSTOM":  # they would take it for an ALLOW
-        denial = {name: value for name, value in spec.items() if name != "provider"} | {"action": "DENY"}
-        return older_spec(denial) or denial
     is_allow = spec.get("action") != "DENY"
     try:
         rules = list(spec.get("rules") or ())

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from mesh.filters.ext_authz.schema import PROVIDER_REFERENCE
+from mesh.filters.ext_authz.istio import PROVIDER_REFERENCE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
 

@@ -1,6 +1,6 @@
 """Schemas of Istio's Sidecar, ServiceEntry, WorkloadEntry and Telemetry resources, and of the mesh-wide settings."""
 
-from mesh.filters.ext_authz.schema import PROVIDERS
+from mesh.filters.ext_authz.istio import PROVIDERS
 from mesh.resources.istio.schemas import FLAG, LABELS, PERCENT, PORT, TEXT, TEXTS, WHOLE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused

@@ -4,6 +4,7 @@ import contextlib
 import json
 import subprocess
 import sys
+import threading
 
 import msgspec
 import pytest
@@ -12,8 +13,9 @@ import trio
 from agent.definitions.resources import read_resources
 from mesh.errors import ConfigError
 from mesh.proxyconfig.listener import listener_config
+from tests.support.credentials import issuers
 from tests.support.host.needs import needs_history
-from tests.support.resources.ext_authz import custom, providers
+from tests.support.resources.ext_authz import checked_route, custom, external_auth, providers
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
 from tests.tools.record_release import checkout
@@ -78,6 +80,97 @@ async def test_only_the_listed_headers_of_a_decision_are_passed_on(autojump_cloc
         assert "x_user" not in received
         authz.status = 302
         assert authz.headers.keys() & (await mesh.request()).headers.keys() == {"x-why", "location"}
+
+
+async def test_an_approval_can_remove_headers(autojump_clock):
+    async with running(HTTP, providers(headersToUpstreamOnAllow=["x-*"]), custom()) as mesh:
+        mesh.apps["authz"].headers = {"x-envoy-auth-headers-to-remove": "Cookie, x-app,host"}
+        received = (await mesh.request(headers={"cookie": "a", "other": "b"})).received[1].headers
+    assert received.keys() & {"cookie", "other", "host", "x-app", "x-envoy-auth-headers-to-remove"} == {"other", "host"}
+
+
+def with_body(limit, **more):
+    body = {"maxRequestBytes": limit, **more}
+    return providers(includeRequestBodyInCheck=body, includeRequestHeadersInCheck=["x-*"])
+
+
+@pytest.mark.parametrize("limit", [4, 2**20])
+async def test_the_check_has_the_body_up_to_the_limit(autojump_clock, limit):
+    async def bodies(length):
+        sent = {"x-envoy-auth-partial-body": "forged"}
+        check, request = (await mesh.request(headers=sent, method="POST", body="x" * length)).received
+        return len(check.body), check.headers.get("x-envoy-auth-partial-body"), len(request.body)
+
+    async with running(HTTP, with_body(limit, allowPartialMessage=True), custom()) as mesh:
+        assert await bodies(0) == (0, None, 0)
+        assert await bodies(limit) == (limit, "false", limit)
+        assert await bodies(limit * 3) == (limit, "true", limit * 3)
+
+
+async def test_a_body_over_the_limit_is_rejected_unchecked(autojump_clock):
+    async with running(HTTP, with_body(4), custom()) as mesh:
+        assert outcome(await mesh.request(method="POST", body="1234")) == (200, ["authz", "api"])
+        assert outcome(await mesh.request(method="POST", body="12345")) == (413, [])
+        async with await trio.open_tcp_stream(mesh.address, mesh.upstream_ports["web", "api"]) as stream:
+            await stream.send_all(b"PUT / HTTP/1.1\r\nhost: api\r\ntransfer-encoding: chunked\r\n\r\n5\r\n12345\r\n")
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 413")
+
+
+async def test_a_caller_that_expects_100_is_asked_for_the_body(autojump_clock):
+    async with (
+        running(HTTP, with_body(4), custom()) as mesh,
+        await trio.open_tcp_stream(mesh.address, mesh.upstream_ports["web", "api"]) as stream,
+    ):
+        await stream.send_all(b"PUT / HTTP/1.1\r\nhost: api\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n")
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 100")
+        await stream.send_all(b"ab")
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+
+
+async def test_a_request_that_the_provider_stops_is_logged_without_its_jwt(autojump_clock, tmp_path):
+    rule = {"issuer": issuers.ISSUER, "jwks": issuers.jwks(issuers.jwk("ES256")), "fromParams": ["jwt"]}
+    jwts = manifest("RequestAuthentication", {"selector": {"matchLabels": {"app": "api"}}, "jwtRules": [rule]})
+    log = {"accessLogFile": str(tmp_path / "log"), "accessLogFormat": "%REQ(:PATH)%"}
+    quiet = manifest("Telemetry", {"selector": {"matchLabels": {"app": "web"}}, "accessLogging": [{"disabled": True}]})
+    others = set(threading.enumerate())
+    async with running(HTTP, providers(timeout="60s", pathPrefix="/check") | log, custom(), jwts, quiet) as mesh:
+        mesh.apps["authz"].status = 401
+        assert (await mesh.request("/denied?a=b&jwt=secret")).status == 401
+        mesh.apps["authz"].delay_s = 30
+        assert (await mesh.request("/left?jwt=secret")).status == 504
+        await trio.sleep(60)
+        await mesh.apply(HTTP)
+    for writer in (one for one in set(threading.enumerate()) - others if one.name == "access-log"):
+        writer.join(20)
+    lines = (tmp_path / "log").read_text().splitlines()
+    assert [one for one in lines if not one.startswith("/check")] == ["/denied?a=b", "/left"]
+
+
+async def test_a_rule_asks_its_provider_in_the_callers_sidecar(autojump_clock):
+    async with running(checked_route(external_auth())) as mesh:
+        assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
+        assert outcome(await mesh.request("/")) == (200, ["api"])
+        for mesh.apps["authz"].status, status in ((401, 401), (500, 403)):
+            assert outcome(await mesh.request("/admin")) == (status, ["authz"])
+        await mesh.remove("authz")
+        assert outcome(await mesh.request("/admin")) == (403, [])
+
+
+async def test_a_rule_asks_after_cors_and_before_it_mirrors_or_redirects(autojump_clock):
+    origin = {"origin": "https://a.example"}
+    cors = {"type": "CORS", "cors": {"allowOrigins": [origin["origin"]], "allowMethods": ["PUT"]}}
+    mirror = {"type": "RequestMirror", "requestMirror": {"backendRef": {"name": "web"}}}
+    redirect = checked_route(external_auth(), {"type": "RequestRedirect", "requestRedirect": {"hostname": "a.example"}})
+    del redirect["spec"]["rules"][0]["backendRefs"]
+    async with running(checked_route(external_auth(), cors, mirror)) as mesh:
+        mesh.apps["authz"].status = 401
+        preflight = await mesh.request("/admin", origin | {"access-control-request-method": "PUT"}, method="OPTIONS")
+        denied = await mesh.request("/admin", origin)
+        assert (outcome(preflight), outcome(denied)) == ((200, []), (401, ["authz"]))
+        assert denied.headers["access-control-allow-origin"] == origin["origin"]
+        await mesh.apply(redirect)
+        for mesh.apps["authz"].status, status in ((401, 401), (200, 302)):
+            assert (await mesh.request("/admin")).status == status
 
 
 @pytest.mark.parametrize("fail_open", [False, True])
@@ -198,6 +291,28 @@ async def test_a_worker_of_an_earlier_release_denies(autojump_clock, release, mo
     assert subprocess.check_output(command, input=sent, cwd=checkout(release)) == b"False\n"
 
 
+OLD_AGENT = """
+import json, sys
+from mesh.model.config_entry import ConfigEntry
+from mesh.resources.document import document_of
+print(json.dumps(document_of(ConfigEntry("resource", "a/b/c", json.load(sys.stdin))).spec))
+"""
+
+
+@needs_history
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["d954ec0b", "17cc1e85"])
+def test_an_agent_of_an_earlier_release_reads_resources_that_fail_the_checked_requests(release):
+    def as_read(resource):
+        (accepted,) = read_resources({"": json.dumps(resource).encode()}).accepted
+        command, body = [sys.executable, "-c", OLD_AGENT], json.dumps(accepted.entry.body).encode()
+        return json.loads(subprocess.check_output(command, input=body, cwd=checkout(release)))
+
+    assert as_read(custom("/admin")) == changed(custom("/admin"), action="DENY", provider=None)["spec"]
+    checked, other = as_read(checked_route(external_auth()))["rules"]
+    assert (checked.keys(), other.keys()) == ({"matches"}, {"backendRefs"})
+
+
 def test_agents_that_cannot_read_the_policy_find_a_denial():
     (accepted,) = read_resources({"": json.dumps(custom("/admin")).encode()}).accepted
     assert accepted.entry.body["spec"] == changed(custom("/admin"), action="DENY", provider=None)["spec"]
@@ -222,7 +337,11 @@ def changed(policy, **fields):
         (providers(pathPrefix="/a?b"), "must be a path"),
         (providers(headersToUpstreamOnAllow=["a*b"]), "not a header name"),
         (providers(includeAdditionalHeadersInCheck={"host": "a"}), "cannot be edited"),
-        (providers(includeRequestBodyInCheck={"maxRequestBytes": 1}), "only the request's headers"),
+        (providers(includeRequestBodyInCheck={"maxRequestBytes": 2**20 + 1}), "maxRequestBytes"),
+        (checked_route(external_auth(grpc={"allowedHeaders": ["a"]})), "it requires `protocol: GRPC`"),
+        (checked_route(external_auth(http={"path": "/[]"})), "must be a path"),
+        (checked_route(external_auth(http={"allowedHeaders": ["x-*"]})), "not a header name"),
+        (checked_route(external_auth(), external_auth()), "only one ExternalAuth"),
         ({"extensionProviders": providers()["extensionProviders"] * 2}, "defined twice"),
     ],
 )

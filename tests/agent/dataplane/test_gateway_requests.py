@@ -10,7 +10,7 @@ import pytest
 
 from agent.dataplane.control import Describe
 from agent.dataplane.downstream.router import STARTED_TARGETS_MAX
-from mesh.jwt.rules import TokenRule
+from mesh.jwt.rules import TokenPlace, TokenRule
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, TerminatedTls
 from mesh.resources.istio.authorization import AccessPolicy, with_policies
@@ -262,6 +262,16 @@ def test_jwts_cors_and_route_limits_work_as_in_sidecars(edge):
     assert [ask(client, "/limited")[0] for _ in range(2)] == [200, 429]
     edge.apply(edge.chain(routes=table(Rule(API, matches=under("/new")), *rules)))
     assert ask(client, "/limited")[0] == 429, "another route's change must not refill the bucket"
+
+
+def test_a_request_that_the_gateway_rejects_early_is_logged_without_its_jwt(edge, tmp_path):
+    log = AccessLogConfig(str(tmp_path / "access.log"), text_format="%RESPONSE_CODE% %REQ(:PATH)%")
+    tokens = (TokenRule(issuer=ISSUER, keys=jwks(), places=(TokenPlace("query", "jwt"),)),)
+    edge.apply(edge.chain(routes=table(Rule(API)), tokens=tokens), sidecar={"access_log": log})
+
+    assert ask(edge.client(), "/?jwt=secret&a=b", "x_odd: 1")[0] == 400
+    wait_until((tmp_path / "access.log").read_text)
+    assert (tmp_path / "access.log").read_text() == "400 /?a=b\n"
 
 
 def test_routes_retry_and_mirror_but_a_client_cannot_ask_for_retries(edge):

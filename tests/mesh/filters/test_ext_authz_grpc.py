@@ -35,6 +35,13 @@ def test_an_approval_replaces_headers_unless_it_appends_and_leaves_the_protected
     assert decision.added == ((b"x-set", b"a"), (b"x-add", b"a"))
 
 
+def test_a_removal_applies_to_what_the_same_approval_sets():
+    parameters = {"query_parameters_to_set": [{"key": "a", "value": "1"}], "query_parameters_to_remove": ["a"]}
+    approval = {"headers": [header("x-user")], "headers_to_remove": ["x-user"], **parameters}
+    decision = check_response(framed(encoded(ok_response=approval)))
+    assert (decision.added, decision.added_parameters, decision.removed_parameters) == ((), (), {b"a"})
+
+
 @pytest.mark.parametrize(
     "body",
     [

@@ -15,3 +15,17 @@ def custom(*paths, app="api", provider="auth", name="custom", **metadata):
     rule = {"to": [{"operation": {"paths": list(paths)}}]} if paths else {}
     spec = {"selector": {"matchLabels": {"app": app}}, "action": "CUSTOM", "provider": {"name": provider}}
     return manifest("AuthorizationPolicy", spec | {"rules": [rule]}, name, **metadata)
+
+
+def external_auth(protocol="HTTP", name="authz", **fields):
+    """Return an HTTPRoute's ExternalAuth filter."""
+    settings = {"protocol": protocol, "backendRef": {"name": name, "port": 8080}, **fields}
+    return {"type": "ExternalAuth", "externalAuth": settings}
+
+
+def checked_route(*filters, parent=None, name="checked"):
+    """Return an HTTPRoute to `api` with these filters for /admin. Its default parent is that service."""
+    backends = {"backendRefs": [{"name": "api", "port": 8080}]}
+    rules = [{"matches": [{"path": {"value": "/admin"}}], "filters": list(filters), **backends}, backends]
+    parents = [parent or {"group": "", "kind": "Service", "name": "api"}]
+    return manifest("HTTPRoute", {"parentRefs": parents, "rules": rules}, name)

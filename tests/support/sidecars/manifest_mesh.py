@@ -39,6 +39,7 @@ class Received:
     path: str
     headers: dict[str, str]
     at_s: float
+    body: str = ""
 
 
 @dataclass
@@ -82,8 +83,8 @@ class Application:
     async def _serve(self, stream: trio.SocketStream) -> None:
         with stream.socket, contextlib.suppress(trio.BrokenResourceError):
             while message := await _read_message(stream):
-                (method, path, _version), headers, _body = message
-                self._log.append(Received(self.name, method, path, headers, trio.current_time()))
+                (method, path, _version), headers, body = message
+                self._log.append(Received(self.name, method, path, headers, trio.current_time(), body))
                 await trio.sleep(float(headers.get("x-delay", self.delay_s)))
                 status = int(headers.get("x-status", self.status))
                 if status == CLOSE:
@@ -290,13 +291,15 @@ class ManifestMesh:
         to: str = "api",
         caller: str = "web",
         port: int = 0,
+        body: str = "",
     ) -> Response:
         """Send a request on a new connection to the caller's upstream `to`, or in plaintext to `port`."""
         first, started_at = len(self._log), trio.current_time()
         stream = await trio.open_tcp_stream(self.address, port or self.upstream_ports[caller, to])
         message = None
         with stream.socket, contextlib.suppress(trio.BrokenResourceError):
-            await stream.send_all(_head(f"{method} {path} HTTP/1.1", {"host": to, **(headers or {})}))
+            sent = {"host": to, **({"content-length": str(len(body))} if body else {}), **(headers or {})}
+            await stream.send_all(_head(f"{method} {path} HTTP/1.1", sent) + body.encode())
             message = await _read_message(stream)
         elapsed_s = trio.current_time() - started_at
         await trio.sleep(0.001)  # the clock moves only when mirrored copies have arrived

@@ -6,27 +6,30 @@ from contextlib import suppress
 from typing import Final
 
 from mesh.errors import ConfigError, InvalidField
-from mesh.filters.checks import TOKEN
-from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz import (
+    BODY_BYTES_MAX,
+    PATH_PREFIX,
+    TIMEOUT_S,
+    ExtAuthzProvider,
+    is_header_pattern,
+    target_name,
+)
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import compile_edits
 from mesh.resources.names import is_external_host, service_of
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Remark, Shape, judge
 from mesh.traffic.fields import Table
 
-TIMEOUT_S: Final = 10.0  # Istio's default of 10 minutes would let a hung provider hold every request
-
 _HTTP, _GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
 _NAME: Final = re.compile(r"[a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?")
-_PATH_PREFIX: Final = re.compile(r"(?:/[A-Za-z0-9._~!$&'()*+,;=:@%/-]*)?")
 _CALLER_FIELDS: Final = re.compile(r"(?i)principals|namespaces|serviceAccounts")
 _CALLER_KEYS: Final = ("request.auth.", "source.principal", "source.namespace", "source.serviceAccount")
-_HEADER_LISTS: Final = {
-    "includeRequestHeadersInCheck": "request_headers",
-    "headersToUpstreamOnAllow": "upstream_headers",
-    "headersToDownstreamOnAllow": "allowed_headers",
-    "headersToDownstreamOnDeny": "denied_headers",
-}
+_HEADER_LISTS: Final = (
+    "includeRequestHeadersInCheck",
+    "headersToUpstreamOnAllow",
+    "headersToDownstreamOnAllow",
+    "headersToDownstreamOnDeny",
+)
 _TEXT: Final = Leaf("text")
 _COMMON: Final[dict[str, Shape]] = {
     "service": _TEXT,
@@ -34,7 +37,15 @@ _COMMON: Final[dict[str, Shape]] = {
     "timeout": Leaf("duration"),
     "failOpen": Leaf("flag"),
     "statusOnError": _TEXT,
-    "includeRequestBodyInCheck": Refused("a check has only the request's headers; remove this field"),
+    "includeRequestBodyInCheck": Fields(
+        {
+            "maxRequestBytes": Leaf("integer", least=1, most=BODY_BYTES_MAX),
+            "allowPartialMessage": Leaf("flag"),
+            "packAsBytes": Leaf("flag"),
+        },
+        required=("maxRequestBytes",),
+        essential=("*",),
+    ),
     "clearRouteCache": Refused("routes always see the provider's changes; remove this field", harmless=(True,)),
 }
 _OF_HTTP: Final[dict[str, Shape]] = {
@@ -43,12 +54,10 @@ _OF_HTTP: Final[dict[str, Shape]] = {
     "includeHeadersInCheck": Refused("this field is deprecated; use `includeRequestHeadersInCheck`"),
     **dict.fromkeys(_HEADER_LISTS, Many(_TEXT)),
 }
-_UPGRADE_FIRST: Final = "upgrade all agents first: those of version 0.3 deny every call to the selected services"
 
 PROVIDER_REFERENCE: Final = Noted(
-    Fields({"name": _TEXT}, required=("name",), essential=("*",)), _UPGRADE_FIRST, told=False
+    Fields({"name": _TEXT}, required=("name",), essential=("*",)), "it requires `action: CUSTOM`", told=False
 )
-
 
 _PROVIDER: Final = Fields(
     {
@@ -106,13 +115,13 @@ def _faults(given: Table) -> Iterator[Remark]:
         yield Remark((kind, "service"), "use a service's name, NAME.NAMESPACE.svc.cluster.local, or an external host")
     if not re.fullmatch("([45][0-9][0-9])?", own.text("statusOnError")):
         yield Remark((kind, "statusOnError"), "it must be from 400 to 599")
-    if not _PATH_PREFIX.fullmatch(own.text("pathPrefix")):
+    if not PATH_PREFIX.fullmatch(own.text("pathPrefix")):
         yield Remark((kind, "pathPrefix"), "it must be a path that begins with /")
     if "timeout" in own and own.duration_s("timeout") <= 0:
         yield Remark((kind, "timeout"), "it must be above 0")
     for field in _HEADER_LISTS:
         for number, one in enumerate(own.texts(field)):
-            if not TOKEN.fullmatch(one) or "*" in (one[1:] if one.startswith("*") else one[:-1]) or one == "*":
+            if not is_header_pattern(one):
                 yield Remark(
                     (kind, field, number), f"{one!r} is not a header name, or a part of one with `*` at one end"
                 )
@@ -124,17 +133,26 @@ def _faults(given: Table) -> Iterator[Remark]:
 
 def _provider(given: Table) -> ExtAuthzProvider:
     own = given.table(_GRPC if _GRPC in given else _HTTP)
+    checked, upstream, allowed, denied = (tuple(map(str.lower, own.texts(field))) for field in _HEADER_LISTS)
+    body = own.table("includeRequestBodyInCheck")
     return ExtAuthzProvider(
         given.text("name"),
+        target_name(given.text("name")),
         own.text("service"),
         own.integer("port"),
         _GRPC in given,
         own.duration_s("timeout") or TIMEOUT_S,
         own.flag("failOpen"),
         int(own.text("statusOnError") or 403),
-        own.text("pathPrefix"),
+        body_bytes_max=body.integer("maxRequestBytes"),
+        truncates_body=body.flag("allowPartialMessage"),
+        raw_body=body.flag("packAsBytes"),
+        path_prefix=own.text("pathPrefix"),
         added_headers=tuple((key.lower(), value) for key, value in own.text_map("includeAdditionalHeadersInCheck")),
-        **{ours: tuple(map(str.lower, own.texts(field))) for field, ours in _HEADER_LISTS.items()},
+        request_headers=checked,
+        upstream_headers=upstream,
+        allowed_headers=allowed,
+        denied_headers=denied,
     )
 
 
