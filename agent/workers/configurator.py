@@ -103,12 +103,7 @@ class Configurator:
             try:
                 await convince(place, worker, config, self._sockets)
             except (Refused, Unreachable) as error:
-                _LOG.error(
-                    "proxy worker process %d cannot roll back to its previous configuration: %s; replacing it",
-                    worker.pid,
-                    error,
-                )
-                worker.client.kill()
+                place.give_up(worker, f"it cannot roll back to its previous configuration: {error}")
 
 
 def _without(config: WorkerConfig, keys: Collection[ListenerKey]) -> WorkerConfig:

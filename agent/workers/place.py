@@ -53,6 +53,7 @@ class Worker:
     last_statistics: str = ""
     examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
     failure: str = ""  # why it is being replaced, if it has stopped responding
+    is_released: bool = False  # left to the next agent, so a call that this agent's stop interrupts is no failure
 
     @property
     def pid(self) -> int:
@@ -162,7 +163,7 @@ class Place:
         If it has connections, it stays until its replacement serves, and is then drained or killed. Either way, it
         cannot keep accepting connections under outdated rules.
         """
-        if worker.failure:
+        if worker.failure or worker.is_released:
             return
         worker.failure = reason
         if self.worker is worker and worker.serving and self.predecessor is None:

@@ -219,6 +219,8 @@ class WorkerSupervisor:
             with trio.move_on_after(STOP_PATIENCE_S):
                 while any(place.worker is None for place in self._places):
                     await self._ready.wait()
+        for worker in self.workers:
+            worker.is_released = True
         self._scope.cancel()
         self._sockets.close_all()
         self._directory.remove()

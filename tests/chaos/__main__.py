@@ -89,9 +89,14 @@ def _run_rounds(scene: Scene, given: argparse.Namespace, history: list[str]) -> 
     cluster, rng = scene.cluster, Random(given.seed)
     if scene.sources != cluster.sources:
         _log("upgrade")
-        for agent in cluster.agents:
+        for agent in cluster.servers:
             with contextmanager(faults.upgrade)(scene, agent):
                 scene.workload.revise(agent)
+        for agent in cluster.clients:
+            with scene.workload.paused():  # release 0.3.0 kills a worker if the agent stops during an update
+                _settle(scene, READY_S)
+                with contextmanager(faults.upgrade)(scene, agent):
+                    scene.workload.revise(agent)
         _settle(scene, READY_S)
     with scene.workload.paused():
         rest = checks.Usage.of(cluster)

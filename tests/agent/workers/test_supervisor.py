@@ -9,6 +9,7 @@ import sys
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from agent.dataplane.io.sockets import listen
 from agent.system.runtime import Runtime
@@ -304,6 +305,23 @@ async def test_paused_worker_survives_queries_that_time_out_and_a_new_sidecar(tm
         os.kill(paused, signal.SIGCONT)
     assert (supervisor.pid, supervisor.starts) == (paused, 1)
     assert "envoy_server_live 1" in await supervisor.stats()
+
+
+async def test_worker_survives_an_agent_that_stops_during_an_update(tmp_path, nursery, reaper):
+    supervisor, paused = await paused_worker(tmp_path, nursery, reaper)
+
+    async def stop_during_the_update() -> None:
+        await wait_all_tasks_blocked()
+        await supervisor.stop(drain=False)
+
+    nursery.start_soon(stop_during_the_update)
+    with pytest.raises(Unreachable, match="closed before it replied"):
+        await supervisor.configure(EMPTY)
+    os.kill(paused, signal.SIGCONT)
+    successor = new(tmp_path)
+    await nursery.start(successor.run)
+    await successor.configure(EMPTY)
+    assert (successor.pid, successor.starts) == (paused, 0)
 
 
 async def test_hung_worker_that_recovers_is_drained_not_killed(tmp_path, nursery, reaper, monkeypatch, caplog):
