@@ -213,8 +213,10 @@ class Synchronizer:
                 del self._deferred_until[check_id]
             else:
                 self._news[fold(check.service_id)] = None
-        for key, refusal in self._refused.items():
-            if refusal.retry_at <= now:
+        for key, refusal in list(self._refused.items()):
+            if self._state.service(key) is None:
+                del self._refused[key]
+            elif refusal.retry_at <= now:
                 refusal.retry_at = math.inf
                 self._news[key] = None
         while self._news or self._unread:
@@ -373,6 +375,8 @@ class Synchronizer:
     def _note_refusal(self, service: Service, reason: str) -> None:
         """Log a denied registration and schedule a retry, since the permission may be granted later."""
         key = fold(service.service_id)
+        if self._state.service(key) is None:
+            return  # deregistered during the write, and its token went with it
         former = self._refused.get(key)
         denials = former.denials + 1 if former is not None and former.reason == reason else 1
         if denials == 1:

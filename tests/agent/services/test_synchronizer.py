@@ -345,6 +345,26 @@ async def test_a_new_service_is_written_with_its_token_and_soon_after_that_may(
     ]
 
 
+async def test_a_service_that_departs_during_its_registration_is_not_reported_as_denied(
+    agent: Agent, autojump_clock: Clock, caplog
+) -> None:
+    apply, denied = agent.backend.apply, trio.Event()
+
+    async def deny_after_departure(command: Command) -> CommandResult:
+        if isinstance(command, Register) and command.service:
+            if agent.state.service("job"):
+                await agent.state.remove_service("job")
+            denied.set()
+            raise PermissionDenied("anonymous token lacks permission")
+        return await apply(command)
+
+    agent.backend.apply = deny_after_departure
+    await agent.state.add_service(service_definition({"Name": "job"}), token="t")
+    await denied.wait()
+    await trio.sleep(60)
+    assert "is not in the catalog" not in caplog.text
+
+
 @pytest.mark.parametrize(("nodes", "scale"), [(1, 1), (128, 1), (129, 2), (256, 2), (257, 3), (8192, 7)])
 def test_intervals_stretch_with_the_cluster(nodes: int, scale: int) -> None:
     assert cluster_scale(nodes) == scale
