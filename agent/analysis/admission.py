@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.analysis.decision_text import decision_reason
-from agent.analysis.filters import config_of, connection_verdict, filtered
+from agent.analysis.filters import config_of, connection_verdict, filtered, final_notes
 from agent.net.addresses import LOOPBACK
 from mesh.authz import Verdict
 from mesh.effective.config import EffectiveConfig
@@ -89,7 +89,7 @@ class InboundSidecar:
         issuers = token_issuers(facts, inbound, [])
         ports = with_tokens(facts, self._proxy, inbound, issuers, []).ports
         listener = next((one for one in ports if one.port_name == self._port_name), ports[0])
-        config = config_of(listener, self._service, ext_authz=facts.config.policies.ext_authz)
+        config = config_of(listener, self._service, ext_authz=facts.workload.ext_authz)
         assert config.authorization is not None
         return _Rendered(config, config.authorization, issuers)
 
@@ -142,7 +142,8 @@ class InboundSidecar:
             return rejection
         assert call.verdict is not None
         decision = self._described(call.verdict, caller)
-        return decision.with_remark("; ".join(call.notes) if decision.status == 200 else problem)
+        notes = (*call.notes, *final_notes(rendered.rules, None, head))
+        return decision.with_remark("; ".join(notes) if decision.status == 200 else problem)
 
     def _described(self, verdict: Verdict, caller: ServiceRef) -> Admission:
         by = verdict.rule or BY_DEFAULT

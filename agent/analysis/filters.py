@@ -9,7 +9,7 @@ from mesh.authz import Policy, Verdict
 from mesh.errors import Unreachable
 from mesh.filters.access import ExplainedAccess, tested_claims
 from mesh.filters.base import Call
-from mesh.filters.chain import explain_filters, listener_filters
+from mesh.filters.chain import explain_filters, final_filters, listener_filters
 from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers
@@ -19,6 +19,7 @@ from mesh.proxy.resources import Listener
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig, listener_config
 from mesh.resources.token_providers import with_keys
+from mesh.traffic.route import Rule
 
 
 class AnyConnection(NamedTuple):
@@ -63,6 +64,14 @@ async def filtered(
     access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, fetchable)
     explain_filters(listener_filters(access, None, None), call)
     return call, failures
+
+
+def final_notes(config: AuthorizationConfig, rule: Rule | None, head: RequestHead) -> tuple[str, ...]:
+    """Return the conditions under which a request passes the final filters of a listener and of its rule."""
+    access, call = ExplainedAccess(0.0), Call(AnyConnection(ServiceRef("")), head, 0.0)
+    access.ext_authz = config.ext_authz
+    explain_filters(final_filters(access, rule, None), call)
+    return call.notes
 
 
 async def jwt_verifier(

@@ -65,6 +65,7 @@ class RouteChoice(NamedTuple):
     extras: tuple[str, ...] = ()
     shares: tuple[Share, ...] = ()
     responses: tuple[LocalResponse, ...] = ()
+    matched: Rule | None = None  # of a request
 
 
 class ListenerRoutes:
@@ -93,7 +94,7 @@ class ListenerRoutes:
         ]
         shares = self._shares(forwarded)
         extras = (*extras_in_words(route.rule), *(_default_settings(route.rule, shares[0].target) if shares else ()))
-        return RouteChoice(route.name, action_in_words(route.rule), skipped, extras, shares, responses)
+        return RouteChoice(route.name, action_in_words(route.rule), skipped, extras, shares, responses, route.rule)
 
     def route_connection(self, server_name: str, head: RequestHead) -> RouteChoice:
         """Route a TCP connection that has this SNI. `head` is a request in it, which is forwarded unchanged."""

@@ -18,7 +18,7 @@ from agent.analysis.explanation import (
     reports_of,
 )
 from agent.analysis.external_calls import calls_to, direct_admission
-from agent.analysis.filters import connection_verdict, filtered
+from agent.analysis.filters import connection_verdict, filtered, final_notes
 from agent.analysis.findings import NAMES_MAX
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.analysis.gateway_state import GatewayState
@@ -84,6 +84,8 @@ async def explain_url(
     head, admission = await _enter(entry, url, asked, fetchable, caller)
     admission = undisclosed("all services") if is_hidden else admission
     choice = _choose_route(entry, url, head) if admission.status == 200 else RouteChoice("", "")
+    if choice.matched is not None and entry.config is not None and entry.config.authorization is not None:
+        admission = admission.with_remark("; ".join(final_notes(entry.config.authorization, choice.matched, head)))
     targets = entry.view.renderer.needs(
         state.config, entry.view.facts.service, remotes=located.remotes.clusters
     ).targets

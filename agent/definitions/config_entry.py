@@ -13,6 +13,7 @@ from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, Ob
 from agent.parsing.notices import collected, is_lenient, notice, refuse
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Code, ConfigError, InvalidRequest, Refused
+from mesh.filters.ext_authz.consul import check_extensions
 from mesh.gateways.consul.validation import gateway_entry_problems
 from mesh.jwt.keys import read_keys
 from mesh.model.config_entry import ConfigEntry
@@ -86,6 +87,7 @@ def checked_config_entry(body: object) -> ConfigEntry:
             charge_patterns_in(entry.body)
             check_entry(entry, _check_filter)
         check_certificate(entry)
+        check_extensions(entry)
         for problem in (*long_lists(entry), *not_followed(entry), *gateway_entry_problems(entry)):
             refuse(Refused(problem))
         for text in (*without_effect(entry), *_about_tokens(entry)):

@@ -162,7 +162,7 @@ def registered_sidecar(
     application = services.get(proxy.destination_service_id)
     callable_services = _virtual(service, proxy, cluster, default_allow=host.default_allow)
     labels = labels_of(proxy.destination_service_name, service.meta, service.tags)
-    workload = cluster.chains.config.workload(proxy.destination_service_name, labels)
+    workload = cluster.chains.config.workload(proxy.destination_service_name, labels, service.kind)
     listed = cluster.mesh_services().listed if proxy.mode == "transparent" else {}
     is_small = len(callable_services) + len(listed) <= preload_limit(proxy, [])
     needed = listed.values() if used is None or is_small else [listed[name] for name in sorted(listed.keys() & used)]
@@ -174,7 +174,7 @@ def registered_sidecar(
         service,
         proxy,
         application_port=application.port if application is not None else 0,
-        upstreams=tuple(dict.fromkeys((*called, *provider_upstreams(cluster.chains.config, workload)))),
+        upstreams=tuple(dict.fromkeys((*called, *provider_upstreams(workload)))),
         virtual=tuple(
             row for row in callable_services if workload.may_call(row.service, home_in(row, cluster.home(row.service)))
         ),

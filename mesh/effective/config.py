@@ -28,9 +28,9 @@ class EffectiveConfig(TrafficConfig):
     documents: Mapping[str, Document] = field(default_factory=dict)
     homes: Homes = field(default_factory=dict)
 
-    def workload(self, service: str, labels: Mapping[str, str]) -> WorkloadConfig:
-        """Return the configuration of a service's instances that have these labels."""
-        return workload_config(service, labels, self.entries, self.policies)
+    def workload(self, service: str, labels: Mapping[str, str], proxy_kind: str = "") -> WorkloadConfig:
+        """Return the configuration of a service's instances that have these labels, and of their proxies."""
+        return workload_config(service, labels, self.entries, self.policies, proxy_kind)
 
 
 class Changes(NamedTuple):

@@ -16,6 +16,8 @@ from typing import TypeVar
 import msgspec
 
 from mesh.authz import SourceRule
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz.consul import extensions_of, with_extensions
 from mesh.jwt.rules import Provider
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
@@ -59,6 +61,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
     namespace: str = DEFAULT_NAMESPACE
     warnings: tuple[str, ...] = ()
     undeclared: "WorkloadConfig | None" = None
+    ext_authz: tuple[ExtAuthzProvider, ...] = ()  # the defined providers that `authorization` asks
 
     def limited_by(self, undeclared: "WorkloadConfig") -> "WorkloadConfig":
         """Return these settings for an unverified namespace, which must allow no more egress than `undeclared`."""
@@ -151,9 +154,9 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
 
 
 def workload_config(
-    service: str, labels: Mapping[str, str], entries: Entries, policies: WorkloadPolicies
+    service: str, labels: Mapping[str, str], entries: Entries, policies: WorkloadPolicies, proxy_kind: str = ""
 ) -> WorkloadConfig:
-    """Return the settings of a service's instances that have these labels."""
+    """Return the settings of a service's instances that have these labels. Extensions need a `proxy_kind`."""
     matching = (one for wanted, one in policies.workloads if selects(wanted, labels))
     targeting = (one for one in matching if not one.services or is_among(service, labels, one.services))
     selected = [*_without_shadowed_modes(targeting)]
@@ -169,10 +172,12 @@ def workload_config(
 
     log = policies.access_log or consul_access_log(general, warnings)
     disabled = optional(lambda one: one.spans_disabled)
+    own = [one for one in policies.policies if one.is_for(service, labels)]
+    authorization, providers = with_extensions(own, policies.ext_authz, extensions_of(service, proxy_kind, entries))
     return WorkloadConfig(
         mtls=_first(selected, lambda one: one.mtls) or _mtls(entries.get(("service-defaults", fold(service))), general),
         port_mtls=optional(lambda one: one.mtls_at),
-        authorization=tuple(one for one in policies.policies if one.is_for(service, labels)),
+        authorization=authorization,
         authentication=tuple(one for one in policies.authentications if one.is_for(service, labels)),
         access_log=log if log.value.path else policies.log_format or log,
         logs_inbound=optional(lambda one: one.logs_in),
@@ -185,6 +190,7 @@ def workload_config(
         connections_max=optional(lambda one: one.connections_max),
         namespace=namespace,
         warnings=tuple(warnings),
+        ext_authz=providers,
     )
 
 

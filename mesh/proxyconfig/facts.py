@@ -107,7 +107,8 @@ class SidecarFacts:
     def workload(self) -> WorkloadConfig:
         """The effective settings of the workload behind the proxy."""
         proxy = self.service.proxy
-        return self.config.workload("" if proxy is None else proxy.destination_service_name, self.labels)
+        service = "" if proxy is None else proxy.destination_service_name
+        return self.config.workload(service, self.labels, self.service.kind)
 
     @cached_property
     def egress(self) -> Egress:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
-from mesh.filters.ext_authz.render import provider_label, providers_for, with_providers
+from mesh.filters.ext_authz.render import provider_labels, with_providers
 from mesh.gateways.compiler import GatewayCompiler, served_by, serves
 from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, admitted
 from mesh.gateways.hostnames import ANY_HOST
@@ -219,9 +219,7 @@ class GatewayRenderer:
         routes = {name: _routes(name, group, known.get(name), shifts) for name, group in groups.items()}
         targets = [backend.target for one in routes.values() for backend in one.backends]
         labels = labels_of(service.service, service.meta, service.tags)
-        targets += (
-            provider_label(one, config) for one in providers_for(config, config.workload(service.service, labels))
-        )
+        targets += provider_labels(config, config.workload(service.service, labels, service.kind))
         resolved = self._targets.take(config.seen_from(home_of((service.meta,))), targets, labels, datacenters)
         needs = _needs(gateways, resolved, (group.members[0].listener.tls for group in groups.values()))
         backends = dict(_chain_backends(groups, routes, resolved, egress_of(service, config), config))
@@ -357,6 +355,8 @@ class _Rendering:
         claims = tuple(dict.fromkeys(claim for member in group.members for claim in member.listener.route_claims))
         issuers = listener_issuers(own, listener, claims, self.warnings) if is_http else ()
         self.issuers += issuers
+        # As in Consul, extensions do not apply to a gateway's TCP listeners.
+        workload = own.workload if is_http else own.config.workload(own.service.service, own.labels)
         mesh_tls = _has_mesh_tls(group)
         # Only Consul's listeners have rules of their own, and none of those has the mesh's mTLS.
         rules = self._access.rules(name, self._plan.backends[name]) if mesh_tls else listener.rules
@@ -369,7 +369,7 @@ class _Rendering:
             routes=routes.table,
             tcp_routes=routes.tcp,
             targets=self._targets.of_chain(name, routes.backends, self.warnings),
-            intentions=own.workload.rules(rules, port=listener.port, default_allow=True),
+            intentions=workload.rules(rules, port=listener.port, default_allow=True),
             tokens=with_keys(issuers, own.keys) if issuers else (),
             route_claims=claims,
             head_bytes_max=max(member.listener.head_bytes_max for member in group.members),

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
 from mesh.errors import ConfigError, listed
+from mesh.filters.ext_authz import CONSUL_EXTENSION
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.duration import format_duration
 from mesh.model.permission import METHODS
@@ -353,14 +354,14 @@ def _is_ip(text: str) -> bool:
 
 
 def _extension_problems(body: ServiceDefaults | ProxyDefaults) -> list[str]:
-    """Return an error for each Envoy extension.
+    """Return an error for each Envoy extension but that for external authorization, which has its own validation.
 
-    Extensions need Envoy and may enforce access control, so ignoring them would be unsafe.
+    The others need Envoy and may enforce access control, so ignoring them would be unsafe.
     """
     return [
         f"invalid EnvoyExtensions[{number}]: " + (f"{extension.name} needs Envoy" if extension.name
                                                    else "Name is required")
-        for number, extension in enumerate(body.envoy_extensions)
+        for number, extension in enumerate(body.envoy_extensions) if extension.name != CONSUL_EXTENSION
     ]  # fmt: skip
 
 

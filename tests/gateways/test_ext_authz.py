@@ -16,12 +16,12 @@ from agent.xds.protos import from_dict, message_class
 from tests.support.agents.processes import wait_until
 from tests.support.agents.proxies import BOTH, GATEWAY, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
-from tests.support.gateways import gateway_api
+from tests.support.gateways import consul_gateways, gateway_api
 from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh, listens
 from tests.support.gateways.istio_gateways import SELECTOR, gateway, prefix, routes, to
 from tests.support.host.loopback import loopback_address
 from tests.support.host.needs import needs
-from tests.support.resources.ext_authz import GRPC, checked_route, custom, external_auth, providers
+from tests.support.resources.ext_authz import AUTHZ, GRPC, checked_route, custom, extension, external_auth, providers
 
 pytestmark = run_on(WORKERS, GATEWAY, BOTH)
 
@@ -54,6 +54,7 @@ class Authorization:
 
     def _check(self, request, context):
         self.checks.append(request.attributes)
+        self.metadata = dict(context.invocation_metadata())
         wish = request.attributes.request.http.headers.get("authorization")
         if wish == "fail":
             context.abort(grpc.StatusCode.INTERNAL, "failed")
@@ -204,6 +205,48 @@ def test_an_open_connection_is_never_unchecked_after_a_rule_gets_a_provider(mesh
             mesh.apply(checked_route(external_auth("GRPC"), parent={"name": "edge"} if caller == "edge" else None))
             mesh.wait(path="/admin", gateway=caller, until=401)
             assert status_on(connection) in (401, 403)
+
+
+CONSUL_GRPC = {"Target": AUTHZ, "Authority": "auth.test", "InitialMetadata": [{"Key": "x-team", "Value": "shop"}]}
+
+
+def test_consuls_extension_checks_the_requests_of_a_sidecar(mesh):
+    if "api" in mesh.places:
+        mesh.apply(extension(GrpcService=CONSUL_GRPC) | HTTP)
+        try:
+            mesh.wait(path="/public", until=401)
+            assert mesh.request(path="/public", headers={"authorization": "ann"}).received["headers"]["x-user"] == "ann"
+            assert mesh.provider.metadata["x-team"] == "shop"
+            assert "provider service-defaults.0 allows it" in mesh.command("explain", "-from=web", "-to=api")
+        finally:
+            mesh.apply(HTTP)
+            mesh.wait(path="/public")
+
+
+def test_consuls_api_gateway_checks_the_rules_that_do_not_opt_out(mesh):
+    if "edge" not in mesh.callers:
+        return
+    rule, edge = consul_gateways.rule, consul_gateways.api_gateway()
+    switched = (rule("api", path, ExtAuthz={"Enabled": on}) for path, on in (("/on", True), ("/off", False)))
+    route = consul_gateways.http_route("api", *switched, rule("api"))
+    defaults = extension("edge", proxy_type="api-gateway", GrpcService=CONSUL_GRPC)
+
+    def expect(*statuses):
+        for path, status in zip(("/on", "/off", "/"), statuses, strict=True):
+            mesh.wait(8080, path, gateway="edge", until=status)
+
+    mesh.apply(edge, route)
+    try:
+        expect(500, 200, 200)
+        mesh.apply(defaults)
+        expect(401, 200, 401)
+        assert mesh.request(8080, "/on", gateway="edge", headers={"authorization": "ann"}).backend == "api"
+        explained = [mesh.command("explain", f"http://shop.test:8080{path}") for path in ("/on", "/off")]
+        assert ["provider" in one for one in explained] == [True, False]
+        mesh.apply(edge | {"ExtAuthz": {"Enabled": False}})
+        expect(401, 200, 200)
+    finally:
+        mesh.apply(edge, route, defaults, method="DELETE")
 
 
 @pytest.mark.parametrize(("fail_open", "status"), [(False, 403), (True, 200)])

@@ -19,6 +19,7 @@ import msgspec
 from mesh.filters.checks import TOKEN, Place
 from mesh.traffic.external_hosts import shown
 
+CONSUL_EXTENSION: Final = "builtin/ext-authz"
 TIMEOUT_S: Final = 10.0  # with Istio's default of 10 minutes, a hung provider would hold every request
 BODY_BYTES_MAX: Final = 1024 * 1024  # of a request's body in a check, which the proxy holds in memory
 PATH_PREFIX: Final = re.compile(r"(?:/(?:[-A-Za-z0-9/._~!$&'()*+,;=:@]|%[0-9a-fA-F]{2})*)?")

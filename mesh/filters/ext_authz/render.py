@@ -11,26 +11,26 @@ from mesh.errors import ConfigError
 from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.model.catalog import Upstream
 from mesh.names import ServiceRef, fold
-from mesh.proxy.sidecar_config import InboundListener, SidecarConfig, TargetConfig
+from mesh.proxy.sidecar_config import EndpointConfig, InboundListener, SidecarConfig, TargetConfig
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.upstreams import UpstreamRender
 from mesh.proxyconfig.validation import check_target
 from mesh.resources.names import is_external_host, reference, service_of, spellings
 from mesh.traffic.external_hosts import host_label
 
-_DENIED = "so the requests that its CUSTOM policies match are denied"
+_DENIED = "so the requests for it are denied"
 
 
 def _asked(workload: WorkloadConfig) -> list[str]:
-    return sorted({one.provider for one in workload.authorization if one.provider and not one.dry_run})
+    return [*dict.fromkeys(one.provider for one in workload.authorization if one.provider and not one.dry_run)]
 
 
-def providers_for(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[ExtAuthzProvider]:
-    """Yield the providers that a workload's policies name."""
-    return (one for one in config.policies.ext_authz if one.name in _asked(workload))
+def provider_labels(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[str]:
+    """Yield the targets that a gateway must resolve for its providers."""
+    return (_label(one, config) for one in workload.ext_authz if one.service)
 
 
-def provider_label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
+def _label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
     """Return the name by which routes would refer to the provider's service or external host."""
     if is_external_host(provider.service):
         return host_label(provider.service)
@@ -38,12 +38,12 @@ def provider_label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
     return reference(name, namespace, config.homes) if namespace else name
 
 
-def provider_upstreams(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[str]:
+def provider_upstreams(workload: WorkloadConfig) -> Iterator[str]:
     """Yield the labels that a sidecar must follow for its providers. A host with a namespace can mean two services."""
-    for one in providers_for(config, workload):
+    for one in workload.ext_authz:
         if is_external_host(one.service):
             yield host_label(one.service)
-        else:
+        elif one.service:
             name, namespace = service_of(one.service, "")
             yield from spellings(ServiceRef(name, namespace)) if namespace else (name,)
 
@@ -55,7 +55,7 @@ def with_providers(
     warnings: list[str],
 ) -> SidecarConfig:
     """Add the usable providers and their targets. `target_of` renders a label at a port, or returns None."""
-    defined = {one.name: one for one in facts.config.policies.ext_authz}
+    defined = {one.name: one for one in facts.workload.ext_authz}
     for name in _asked(facts.workload):
         try:
             target = _target(defined, name, facts.config, target_of)
@@ -79,8 +79,12 @@ def _target(
 ) -> TargetConfig:
     provider = defined.get(name)
     if provider is None:
-        raise ConfigError("it is not defined; add it to extensionProviders in the mesh-wide settings")
-    target = target_of(provider_label(provider, config), provider.port)
+        raise ConfigError("it is not defined in the mesh-wide extensionProviders, or its definition is invalid")
+    if provider.service:
+        target = target_of(_label(provider, config), provider.port)
+    else:
+        endpoint = EndpointConfig(f"127.0.0.1:{provider.port}", "127.0.0.1", provider.port)
+        target = TargetConfig(provider.target, (), (endpoint,), plain=True)
     if target is None:
         raise ConfigError(f"{provider.service} is not registered, or its configuration is invalid")
     check_target(provider.service, target)
@@ -102,8 +106,8 @@ def with_sidecar_providers(sidecar: SidecarConfig, facts: SidecarFacts, warnings
     for port in sidecar.inbound.ports:
         if port.protocol != "http" and _has_provider(port):
             warnings.append(
-                f"external authorization needs protocol http, so the connections to port {port.local_port} that a "
-                "CUSTOM policy could match are denied"
+                f"external authorization needs protocol http, so the connections to port {port.local_port} that "
+                "could need a check are denied"
             )
     default, *others = map(_enforcing, sidecar.inbound.ports)
     inbound = replace(default, other_ports=tuple(others))
@@ -115,7 +119,7 @@ def _has_provider(port: InboundListener) -> bool:
 
 
 def _enforcing(port: InboundListener) -> InboundListener:
-    """Move audit mode from a listener to its other rules, because it would also lift the denial of a CUSTOM policy."""
+    """Move audit mode from a listener to its other rules, because it would also lift the denial for a provider."""
 
     def audited(rule: SourceRule) -> SourceRule:
         policies = tuple(one if one.provider else replace(one, dry_run=True) for one in rule.policies)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
+from mesh.filters.ext_authz.consul import GatewayChecks
 from mesh.gateways.consul.conditions import gateway_conditions, met, unmet
 from mesh.gateways.consul.jwt import Requirement, guards, overridden, providers_of, requirement_of
 from mesh.gateways.consul.routes import Route
@@ -65,6 +66,7 @@ class ApiGateway:
         self.problems: list[Condition] = []
         body = ApiGatewayEntry.of(entry).checked(deep=False)
         self.defaults = body.defaults
+        self.ext_authz = GatewayChecks.of(entry.name, body.ext_authz, entries)
         for listener in body.listeners:
             try:
                 self.sections.append(_section(listener.checked(), body.tls.checked(), entries))
@@ -73,8 +75,8 @@ class ApiGateway:
 
     def is_like(self, other: "ApiGateway") -> bool:
         """Return whether the same routes bind to both in the same way."""
-        own = self.source, self.sections, self.problems, self.defaults.json
-        return own == (other.source, other.sections, other.problems, other.defaults.json)
+        own = self.source, self.sections, self.problems, self.defaults.json, self.ext_authz
+        return own == (other.source, other.sections, other.problems, other.defaults.json, other.ext_authz)
 
 
 def _section(listener: ApiListener, general: GatewayTlsSettings, entries: Entries) -> Section:
@@ -180,7 +182,9 @@ class Binding:
         for one in self.route.matched:
             requirement = overridden(one.jwt or section.default_jwt, section.override_jwt)
             try:
-                rules = (*guards(one.name, one.match, requirement), *one.rules)
+                rules = gateway.ext_authz.applied(
+                    (*guards(one.name, one.match, requirement), *one.rules), enabled=one.ext_authz
+                )
             except ConfigError as error:
                 self._problems.append(str(error))
                 rules = (Rule(UNAVAILABLE, one.name, (one.match,)),)

@@ -43,6 +43,7 @@ class Matched(NamedTuple):
     match: RouteMatch
     rules: tuple[Rule, ...]
     jwt: Requirement = ()
+    ext_authz: bool | None = None  # None: as the gateway specifies
 
     @property
     def rank(self) -> tuple[int, int, int]:
@@ -102,7 +103,8 @@ class Route:
             except ConfigError as error:
                 has_chains = any(self.backends[one.service].has_routes for one in destinations)
                 (self.chain_problems if has_chains else self.problems).append(f"{rule.where}: {error}")
-            self.matched.append(Matched(label, match, rules or (Rule(UNAVAILABLE, label, (match,)),), jwt))
+            rules = rules or (Rule(UNAVAILABLE, label, (match,)),)
+            self.matched.append(Matched(label, match, rules, jwt, rule.filters.ext_authz.enabled))
 
     def _matches(self, rule: HttpRule) -> Iterator[RouteMatch]:
         for given in rule.matches or (RuleMatch.missing(),):

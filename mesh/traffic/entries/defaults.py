@@ -48,7 +48,7 @@ class EnvoyExtension(Settings, frozen=True):
     name: Always[Name]
     consul_version: Always[Annotated[str, "The Consul versions that the extension applies to"]]
     envoy_version: Always[Annotated[str, "The Envoy versions that the extension applies to"]]
-    required: Always[Annotated[bool, "True if the extension is mandatory"]]
+    required: Always[Annotated[bool, "Has no effect: an extension always applies"]]
     arguments: Always[Annotated[object, "The extension's settings"]]
 
 
@@ -57,7 +57,7 @@ _TransparentProxy = Always[Annotated[TransparentMode, "The settings of transpare
 _MutualTlsMode = Annotated[str, "`strict`, or `permissive` to also accept connections without mTLS"]
 _MeshGateway = Always[Annotated[MeshGateway, "The mesh gateway setting"]]
 _Expose = Always[Annotated[ExposeConfig, "The paths that are exposed without mTLS"]]
-_Extensions = Annotated[tuple[EnvoyExtension, ...], "Not supported; an entry with Envoy extensions is rejected"]
+_Extensions = Annotated[tuple[EnvoyExtension, ...], "Only `builtin/ext-authz` is supported"]
 
 
 class PassiveHealthCheck(Settings, frozen=True):

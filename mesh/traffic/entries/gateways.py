@@ -143,10 +143,15 @@ class ApiListener(Settings, frozen=True):
     max_request_headers_kb: Annotated[Integer, "The maximum size of a request's headers, in KiB"]
 
 
+class ExtAuthz(Settings, frozen=True):
+    enabled: Annotated[bool | None, "False to skip the check of the extension `builtin/ext-authz`; true to require it"]
+
+
 class ApiGatewayEntry(Settings, frozen=True):
     tls: Annotated[GatewayTlsSettings, "The TLS settings"]
     defaults: Annotated[ServiceLimits, "The default limits for all services"]
     listeners: Always[Annotated[tuple[ApiListener, ...], "The gateway's listeners"]]
+    ext_authz: Annotated[ExtAuthz, "The default for external authorization"]
     status: _Status
 
 
@@ -183,6 +188,10 @@ class RequestFilters(HeaderFilters, frozen=True):
     jwt: OrNull[Jwt]
 
 
+class RuleFilters(RequestFilters, frozen=True):
+    ext_authz: Annotated[ExtAuthz, "Overrides the gateway's default for external authorization"]
+
+
 class PathComparison(Settings, frozen=True):
     match: Always[Annotated[str, "The type of comparison, such as `exact`"]]
     value: Always[Annotated[str, "The value to compare with"]]
@@ -214,7 +223,7 @@ class HttpService(Settings, frozen=True):
 
 
 class HttpRule(Settings, frozen=True):
-    filters: Always[Annotated[RequestFilters, "The changes to apply to requests"]]
+    filters: Always[Annotated[RuleFilters, "The changes to apply to requests"]]
     response_filters: Always[Annotated[HeaderFilters, "The changes to apply to responses"]]
     matches: Always[Annotated[tuple[RuleMatch, ...], "The conditions that select requests"]]
     services: Always[Annotated[tuple[HttpService, ...], "The services that traffic is forwarded to"]]

@@ -12,12 +12,14 @@ import trio
 
 from agent.definitions.resources import read_resources
 from mesh.errors import ConfigError
+from mesh.model.command import EntriesApply
+from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.listener import listener_config
 from tests.support.credentials import issuers
 from tests.support.host.needs import needs_history
-from tests.support.resources.ext_authz import checked_route, custom, external_auth, providers
+from tests.support.resources.ext_authz import AUTHZ, checked_route, custom, extension, external_auth, providers
 from tests.support.resources.field_table import manifest
-from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
+from tests.support.sidecars.manifest_mesh import CLOSE, Application, manifest_mesh
 from tests.tools.record_release import checkout
 
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
@@ -269,6 +271,76 @@ async def test_a_draining_listener_denies_what_it_has_no_filter_for(autojump_clo
         assert outcome(await mesh.request()) == (403, [])
 
 
+async def test_consuls_extension_asks_only_about_requests_that_intentions_allow(autojump_clock):
+    denial = {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "web", "Action": "deny"}]}
+    async with running(extension()) as mesh:
+        assert outcome(await mesh.request()) == (200, ["authz", "api"])
+        mesh.apps["authz"].status = 401
+        assert outcome(await mesh.request()) == (401, ["authz"])
+        await mesh.apply(extension(), denial)
+        assert outcome(await mesh.request()) == (403, [])
+        await mesh.apply(extension(proxy_type="api-gateway"))
+        assert outcome(await mesh.request()) == (200, ["api"])
+
+
+async def test_consuls_extension_passes_on_the_listed_headers_and_the_body(autojump_clock):
+    request = {"allowedHeaders": [{"prefix": "X-"}], "headersToAdd": [{"key": "From", "value": "%REQ(x-a)%"}]}
+    response = {
+        "AllowedUpstreamHeaders": [{"Exact": "x-user"}],
+        "AllowedUpstreamHeadersToAppend": [{"Suffix": "-a"}],
+        "AllowedClientHeadersOnSuccess": [{"Exact": "set-cookie"}],
+        "AllowedClientHeaders": [{"Exact": "x-user"}],
+    }
+    http = {"Target": AUTHZ, "PathPrefix": "/a", "authorization_request": [request], "AuthorizationResponse": response}
+    body = {"MaxRequestBytes": 2, "AllowPartialMessage": True}
+    async with running(extension(HttpService=http, WithRequestBody=body, ClearRouteCache=False)) as mesh:
+        authz = mesh.apps["authz"]
+        authz.headers = {"x-user": "ann", "x-a": "2", "set-cookie": "a=b"}
+        allowed = await mesh.request("/b", {"x-a": "1", "x-user": "root"}, method="PUT", body="text")
+        check, received = allowed.received
+        assert (check.path, check.body, check.headers["x-a"], check.headers["from"]) == ("/a/b", "te", "1", "1")
+        assert (received.headers["x-user"], received.headers["x-a"], received.body) == ("ann", "1,2", "text")
+        assert authz.headers.keys() & allowed.headers.keys() == {"set-cookie"}
+        authz.status = 401
+        assert authz.headers.keys() & (await mesh.request()).headers.keys() == {"x-user"}
+
+
+@pytest.mark.parametrize(
+    ("config", "status"), [({}, 403), ({"StatusOnError": 503}, 503), ({"FailureModeAllow": True}, 200)]
+)
+async def test_consuls_extension_denies_during_a_failure_unless_it_allows(autojump_clock, config, status):
+    async with running(extension(HttpService={"Target": AUTHZ | {"Timeout": "2s"}}, **config)) as mesh:
+        mesh.apps["authz"].delay_s = 60
+        response = await mesh.request()
+        assert (response.status, round(response.elapsed_s)) == (status, 2)
+
+
+async def test_an_extension_for_all_proxies_leaves_out_the_provider_and_closes_tcp(autojump_clock):
+    async with running(extension("global") | HTTP, extension()) as mesh:
+        assert outcome(await mesh.request()) == (200, ["authz", "authz", "api"])
+        await mesh.apply(extension("global"), {"Kind": "service-defaults", "Name": "api", "Protocol": "tcp"})
+        assert outcome(await mesh.request()) == (CLOSE, [])
+
+
+async def test_consuls_extension_can_ask_a_local_port(autojump_clock):
+    local = Application("local", "127.0.0.1", 0, [])
+    target = {"URI": f"localhost:{local.listener.getsockname()[1]}"}
+    async with running(extension(HttpService={"Target": target})) as mesh, trio.open_nursery() as nursery:
+        nursery.start_soon(local.run)
+        local.status = 401
+        response = await mesh.request()
+        local.scope.cancel()
+    assert (response.status, response.app) == (401, "local")
+
+
+async def test_a_stored_extension_that_is_invalid_denies(autojump_clock):
+    async with running(HTTP) as mesh:
+        entry = ConfigEntry("service-defaults", "api", extension(NewSetting=True))
+        await mesh.backend.apply(EntriesApply(written=(entry,)))
+        await trio.sleep(1)
+        assert outcome(await mesh.request()) == (403, [])
+
+
 OLD_WORKER = """
 import sys, msgspec
 from mesh.authz import Policy
@@ -330,6 +402,15 @@ def changed(policy, **fields):
         (changed(custom(), rules=None), "without rules"),
         (changed(custom(), rules=[{"from": [{"source": {"notRequestPrincipals": ["*"]}}]}]), "runs before"),
         (changed(custom(), rules=[{"when": [{"key": "request.auth.claims[a]", "values": ["b"]}]}]), "runs before"),
+        (extension(GrpcService={"Target": AUTHZ}, HttpService={"Target": AUTHZ}), "exactly one of GrpcService"),
+        (extension(HttpService={"Target": AUTHZ | {"URI": "localhost:1"}}), "exactly one of Target"),
+        (extension(HttpService={"Target": {"URI": "auth.example:80"}}), "is not localhost:PORT"),
+        (extension(HttpService={"Target": AUTHZ | {"Timeout": "soon"}}), "not a duration"),
+        (extension(HttpService={"Target": AUTHZ, "PathPrefix": 1}), "HttpService.PathPrefix"),
+        (extension(IncludePeerCertificate=True), "IncludePeerCertificate is not supported"),
+        (extension(StatusOnError=200), "from 400 to 599"),
+        (extension(WithRequestBody={"MaxRequestBytes": 2**20 + 1}), "MaxRequestBytes must be"),
+        (extension(proxy_type="mesh-gateway"), "ProxyType"),
         (providers(name="A"), "lowercase"),
         (providers(service="shop/authz"), "a service's name"),
         (providers(statusOnError="200"), "from 400 to 599"),

@@ -255,7 +255,7 @@ def test_gateway_settings_apply_to_listeners_and_services() -> None:
         (api_gateway(Protocol="tcp", Default=jwt()), "JWT policies"),
         (api_gateway(MaxRequestHeadersKB=9000), "MaxRequestHeadersKB"),
         (api_gateway(TLS={"MinVersion": "TLSv1_3"}), "without a certificate"),
-        (api_gateway() | {"ExtAuthz": {"Enabled": True}}, "ExtAuthz"),
+        (http_route("r", {"Services": [{"Name": "a", "Filters": {"ExtAuthz": {"Enabled": True}}}]}), "ExtAuthz"),
         (http_route("r", rule("web", ExtProc=[{"Mode": "override"}])), "ExtProc"),
         (http_route("r", rule("web", RetryFilter={"RetryOn": ["often"]})), "RetryOn"),
         (http_route("r", rule("web", Headers=[{"Set": {"a": "%NOTHING%"}}])), "NOTHING"),

@@ -3,6 +3,7 @@
 from tests.support.resources.field_table import manifest
 
 HTTP, GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
+AUTHZ = {"Service": {"Name": "authz"}}  # as the target of Consul's extension
 
 
 def providers(kind=HTTP, name="auth", **fields):
@@ -29,3 +30,11 @@ def checked_route(*filters, parent=None, name="checked"):
     rules = [{"matches": [{"path": {"value": "/admin"}}], "filters": list(filters), **backends}, backends]
     parents = [parent or {"group": "", "kind": "Service", "name": "api"}]
     return manifest("HTTPRoute", {"parentRefs": parents, "rules": rules}, name)
+
+
+def extension(name="api", *, proxy_type="connect-proxy", **config):
+    """Return service-defaults, or for `global` proxy-defaults, with an extension. By default it asks over HTTP."""
+    config = config if "GrpcService" in config else {"HttpService": {"Target": AUTHZ}, **config}
+    given = {"Name": "builtin/ext-authz", "Arguments": {"ProxyType": proxy_type, "Config": config}}
+    kind = "proxy-defaults" if name == "global" else "service-defaults"
+    return {"Kind": kind, "Name": name, "EnvoyExtensions": [given]}
