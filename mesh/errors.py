@@ -201,9 +201,14 @@ class InvalidIdentity(MeshError):
     """A certificate or SPIFFE ID that is invalid for its purpose. The connection closes before any data is used."""
 
 
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 call", "3 calls"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def listed(problems: Sequence[str]) -> str:
     """Format several problems as one message, in Consul's multi-error format."""
-    heading = "1 error" if len(problems) == 1 else f"{len(problems)} errors"
+    heading = counted(len(problems), "error")
     return f"{heading} occurred:\n\t" + "\n\t".join(f"* {problem}" for problem in problems) + "\n\n"
 
 

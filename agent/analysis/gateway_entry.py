@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from agent.analysis.findings import some_names
+from agent.analysis.checks.finding import some_names
 from agent.analysis.gateway_state import GatewayState
 from agent.net.addresses import LOOPBACK, join_address
 from mesh.errors import InvalidRequest

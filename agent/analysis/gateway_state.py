@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.analysis.findings import NAMES_MAX, Finding
+from agent.analysis.checks.finding import NAMES_MAX, Finding, config_finding
 from agent.analysis.located import homes_of
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
@@ -87,7 +87,7 @@ class GatewayState:
         """A finding for each cause of a failed condition."""
         served = {gateway.source for gateway in self.compiled.gateways if self.instances_of(gateway)}
         return tuple(
-            Finding("gateway-status", str(source), problem, _ADVICE)
+            config_finding("gateway-status", str(source), problem, _ADVICE)
             for source, status in self.statuses.items()
             if not self._is_unused_replica(source, status, served)
             for problem in problems_of(status)

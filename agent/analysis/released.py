@@ -7,8 +7,9 @@ import time
 from collections.abc import Container, Iterable, Mapping, Sequence
 
 from agent.analysis.admission import Admission, InboundSidecar, jwt_outcome
+from agent.analysis.checks import finding
+from agent.analysis.checks.routes import WRONG_NAMESPACE, route_findings
 from agent.analysis.filters import jwt_verifier
-from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.http.head import RequestHead
@@ -19,6 +20,13 @@ from mesh.model.intention import Intention
 from mesh.names import ServiceRef, fold
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.effective import Entries
+
+
+class Finding(finding.Finding):
+    """A configuration problem, with the arguments of `config_finding`."""
+
+    def __new__(cls, code: str, subject: str, text: str, advice: str) -> "Finding":
+        return cls._make(finding.config_finding(code, subject, text, advice))
 
 
 async def admission(

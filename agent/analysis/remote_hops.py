@@ -7,7 +7,7 @@ import msgspec
 
 from agent.analysis.admission import Admission
 from agent.analysis.arrivals import UNKNOWN_STATUS
-from agent.analysis.findings import some_names
+from agent.analysis.checks.finding import some_names
 from agent.analysis.located import Located
 from agent.net.addresses import join_address
 from mesh.model.check import ServiceHealth

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import cast
 
-from agent.analysis.findings import Finding
+from agent.analysis.checks.finding import Finding
 from agent.state.backend import Backend
 from mesh.acl.rights import Rights
 from mesh.gateways.resource_access import may_manage, may_manage_service

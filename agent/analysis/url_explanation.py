@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from agent.analysis.admission import Admission, jwt_outcome
 from agent.analysis.arrivals import Arrivals, Intentions, strictest, undisclosed
+from agent.analysis.checks.finding import NAMES_MAX
 from agent.analysis.decision_text import decision_reason
 from agent.analysis.explanation import (
     ExplainedRequest,
@@ -19,7 +20,6 @@ from agent.analysis.explanation import (
 )
 from agent.analysis.external_calls import calls_to, direct_admission
 from agent.analysis.filters import filtered
-from agent.analysis.findings import NAMES_MAX
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.analysis.gateway_state import GatewayState
 from agent.analysis.located import Located

@@ -90,7 +90,9 @@ def test_the_ways_to_read_a_message_are_recognized(code, is_found):
 
 
 def test_reported_problems_keep_the_words_that_identify_their_cause(sources):
-    text = "\n".join(text for path, text in sources.items() if "diagnosis" not in path)
+    text = "\n".join(
+        text for path, text in sources.items() if "diagnosis" not in path and "analysis/checks" not in path
+    )
     # Each plain part of a pattern. The OS words the first cause, and the name of a check has a variable first word.
     patterns = (one.value for one in error_texts.Cause if one.name not in ("PORT_IN_USE", "NODE_MAINTENANCE"))
     fragments = {words for one in patterns for words in re.findall(r"(?<![\\\w])\w\w[\w ]+\w", one)}

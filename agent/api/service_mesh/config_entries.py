@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Never, TypedDict
 
-from agent.analysis.policy_findings import PolicyChecks
+from agent.analysis.checks.policies import PolicyChecks
 from agent.analysis.workloads import MemberTags
 from agent.api.common import answers
 from agent.api.common.endpoints import route

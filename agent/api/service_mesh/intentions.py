@@ -6,7 +6,7 @@ from typing import Annotated, TypedDict, cast
 
 from msgspec.structs import replace
 
-from agent.analysis.policy_findings import PolicyChecks
+from agent.analysis.checks.policies import PolicyChecks
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily

@@ -9,16 +9,17 @@ from msgspec.structs import replace
 
 from agent.analysis.certificate_notes import validity_notes
 from agent.analysis.changes import TrafficChange, traffic_changes
-from agent.analysis.egress_findings import egress_findings
+from agent.analysis.checks.egress import egress_findings
+from agent.analysis.checks.finding import Finding
+from agent.analysis.checks.ignored_settings import is_about_no_effect
+from agent.analysis.checks.policies import DEFAULTS_KINDS, PolicyChecks
+from agent.analysis.checks.routes import WRONG_NAMESPACE, route_findings
+from agent.analysis.checks.traffic_config import analyse
 from agent.analysis.explanation import Destination, ExplainedRequest, GatherTowards, explain
-from agent.analysis.findings import Finding, analyse
 from agent.analysis.gateway_state import GatewayReader
-from agent.analysis.ignored_settings import is_about_no_effect
 from agent.analysis.inbound_explanation import explain_inbound
-from agent.analysis.policy_findings import DEFAULTS_KINDS, PolicyChecks
 from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import LocalResponse
-from agent.analysis.route_findings import WRONG_NAMESPACE, route_findings
 from agent.analysis.team_view import own_findings, with_all_resources
 from agent.analysis.undefined_subsets import undefined_subsets
 from agent.analysis.url_explanation import explain_url, with_gateways

@@ -1,18 +1,10 @@
 """The hop at which a call between clusters fails, from the response of /v1/resources/explanation."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
+from agent.analysis.traffic_metrics import FailingHop
 from agent.cli.common.client import Api, CallFailed
-
-
-class FailingHop(NamedTuple):
-    """A failed hop on the path to or from `service`, which is a label such as `api@dc2`."""
-
-    service: str
-    hop: str
-    text: str
-    fix: str
 
 
 def failing_hop(found: Mapping[str, Any]) -> FailingHop | None:

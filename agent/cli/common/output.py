@@ -9,11 +9,6 @@ import click
 _COLUMN_GAP = "  "
 
 
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun: "1 call", "3 calls"."""
-    return f"{count} {noun}{'' if count == 1 else 's'}"
-
-
 def print_json(value: object) -> None:
     """Print the value as indented JSON."""
     click.echo(json.dumps(value, indent=4))

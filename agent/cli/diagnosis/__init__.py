@@ -1,1 +1,1 @@
-"""`mesh check` with its findings, and `mesh debug`."""
+"""`mesh check`, `mesh proxy-status` and `mesh debug`."""

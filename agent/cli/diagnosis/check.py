@@ -9,29 +9,20 @@ from typing import Any, Final
 
 import click
 
+from agent.analysis.checks import cluster, connection, proxies, remote_clusters, replication, servers, settings, traffic
+from agent.analysis.checks.finding import Finding, Level
+from agent.analysis.traffic_metrics import Level as Style
+from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, CallFailed, Json, connect, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
-from agent.cli.diagnosis import (
-    connection_findings,
-    findings,
-    host_findings,
-    proxy_findings,
-    remote_findings,
-    replication_findings,
-    server_findings,
-    setting_findings,
-    traffic_findings,
-)
+from agent.cli.diagnosis import host_findings
 from agent.cli.diagnosis.check_queries import Queries
-from agent.cli.diagnosis.findings import Finding, Level
-from agent.cli.diagnosis.policy_findings import Analyzed, of_policies
-from agent.cli.observability.signals_view import Level as Style
-from agent.cli.observability.signals_view import Traffic, styled
+from agent.cli.observability.signals_view import styled
 from agent.gossip.security_tags import PRIMARY_TAG
 from mesh.model.summary import EXTERNAL_SOURCE
 
-_GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services")
+_GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration")
 _MARKS: Final[dict[Level, str]] = {"well": "✔", "warning": "‼", "failure": "✘", "unknown": "?"}
 _STYLES: Final[dict[Level, Style]] = {"well": "", "warning": "warning", "failure": "failing", "unknown": "faint"}
 _SUMS: Final[dict[Level, str]] = {
@@ -97,7 +88,7 @@ def check(*, host_only: bool, data_dir: str, strict: bool, output_format: str, *
             text, *fix = str(error).split("\n", 1)
             found.append(Finding("agent", "api", "failure", text, *fix))
             status = _UNREACHABLE
-    found = findings.with_node_outages(found)
+    found = cluster.with_node_outages(found)
     bad = {"failure", "warning"} if strict else {"failure"}
     status = status or int(any(one.level in bad for one in found))
     if output_format == "json":
@@ -127,31 +118,31 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
         yield obstacle
         return
     yield from _of_agent(queries)
-    own = queries.cached("/v1/agent/self", findings.Own)
-    of_members = list(
-        queries.evaluate("cluster", "/v1/agent/members", tuple[findings.Member, ...], findings.of_members)
-    )
+    own = queries.cached("/v1/agent/self", cluster.Own)
+    of_members = list(queries.evaluate("cluster", "/v1/agent/members", tuple[cluster.Member, ...], cluster.of_members))
     members = queries.cached("/v1/agent/members", tuple) or ()
     leader = queries.leader()
-    yield from connection_findings.of_connection(own, members, leader)
+    yield from connection.of_connection(own, members, leader)
     yield from of_members
-    wan_members = queries.optional("/v1/agent/members", tuple[findings.Member, ...], wan="1")
-    yield from connection_findings.of_datacenter_name(members, wan_members or ())
+    wan_members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...], wan="1")
+    yield from connection.of_datacenter_name(members, wan_members or ())
     if not leader:
         # Every further query would block until a leader is elected.
         text = "access control, certificates and services cannot be checked without a leader"
         yield Finding("cluster", "state", "unknown", text)
         return
-    if own and connection_findings.has_subscriptions(own, members):
+    if own and connection.has_subscriptions(own, members):
         yield from _of_subscriptions(queries)
     yield from _of_servers(queries)
     yield from _of_remote_clusters(queries)
     yield from _of_replication(queries, members)
     yield from _of_access(queries, own)
     yield from _of_updates(queries, own)  # after the servers' health, which may be the cause
-    yield from queries.evaluate("access", "/v1/resources/analysis", tuple[Analyzed, ...], of_policies, "POST")
-    look = partial(findings.of_roots, now=datetime.now(UTC))
-    yield from queries.evaluate("certificates", "/v1/connect/ca/roots", findings.Roots, look)
+    yield from queries.evaluate(
+        "access", "/v1/resources/analysis", tuple[cluster.Analyzed, ...], cluster.of_policies, "POST"
+    )
+    look = partial(cluster.of_roots, now=datetime.now(UTC))
+    yield from queries.evaluate("certificates", "/v1/connect/ca/roots", cluster.Roots, look)
     yield from _of_services(queries, own)
     if own:
         yield from _of_catalog(queries, own)
@@ -159,126 +150,124 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
 
 
 def _of_subscriptions(queries: Queries) -> Iterator[Finding]:
-    shape, look = connection_findings.Metrics, connection_findings.of_subscriptions
+    shape, look = connection.Metrics, connection.of_subscriptions
     return queries.evaluate("agent", "/v1/agent/metrics", shape, look)
 
 
 def _of_agent(queries: Queries) -> Iterator[Finding]:
-    yield from queries.evaluate("agent", "/v1/agent/self", findings.Own, findings.of_agent)
-    yield from queries.evaluate("agent", "/v1/agent/host", findings.HostAnswer, findings.of_host)
+    yield from queries.evaluate("agent", "/v1/agent/self", cluster.Own, cluster.of_agent)
+    yield from queries.evaluate("agent", "/v1/agent/host", cluster.HostAnswer, cluster.of_host)
     look = partial(_of_redirections, queries) if queries.is_here else lambda _: ()
     yield from queries.evaluate("agent", "/v1/agent/services", dict[str, Any], look)
     services = queries.cached("/v1/agent/services", dict) or {}
     if queries.is_partial("/v1/agent/services") or any(service.get("Kind") for service in services.values()):
-        yield from queries.evaluate("services", "/v1/agent/proxy/config", findings.Proxies, findings.of_proxies)
-    own, now = queries.cached("/v1/agent/self", findings.Own), datetime.now(UTC)
+        yield from queries.evaluate("services", "/v1/agent/proxy/config", cluster.Proxies, cluster.of_proxies)
+    own, now = queries.cached("/v1/agent/self", cluster.Own), datetime.now(UTC)
     if own:
-        yield from findings.of_own_certificate(own, now)
+        yield from cluster.of_own_certificate(own, now)
         if queries.is_here:
             yield from _of_https(own, now)
 
 
 def _of_servers(queries: Queries) -> Iterator[Finding]:
-    look = partial(server_findings.of_backups, now=datetime.now(UTC))
-    yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[server_findings.ServerBackups, ...], look)
-    shape = tuple[server_findings.AgentOverload, ...]
-    yield from queries.evaluate("cluster", "/v1/operator/overload", shape, server_findings.of_overload)
+    look = partial(servers.of_backups, now=datetime.now(UTC))
+    yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[servers.ServerBackups, ...], look)
+    shape = tuple[servers.AgentOverload, ...]
+    yield from queries.evaluate("cluster", "/v1/operator/overload", shape, servers.of_overload)
 
 
-def _of_updates(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
-    tls = queries.cached("/v1/operator/tls", findings.AgentsTls)
+def _of_updates(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
+    tls = queries.cached("/v1/operator/tls", cluster.AgentsTls)
     node = own.debug_config.get("NodeName", "") if own else ""
-    look = partial(proxy_findings.of_updates, own_node=node, revoked=tls.revoked if tls else ())
-    return queries.evaluate("cluster", "/v1/mesh/proxies", proxy_findings.ProxyList, look, params={"unsynced": "true"})
+    look = partial(proxies.of_updates, own_node=node, revoked=tls.revoked if tls else ())
+    return queries.evaluate("cluster", "/v1/mesh/proxies", proxies.ProxyList, look, params={"unsynced": "true"})
 
 
 def _of_remote_clusters(queries: Queries) -> Iterator[Finding]:
     """Check other datacenters and peers. A query that fails is not reported: older agents and servers have neither."""
-    clusters = queries.optional("/v1/mesh/remote-clusters", tuple[remote_findings.RemoteCluster, ...])
-    peerings = queries.optional("/v1/peerings", tuple[remote_findings.Peering, ...])
-    return remote_findings.of_remote_clusters(clusters or (), peerings or ())
+    clusters = queries.optional("/v1/mesh/remote-clusters", tuple[remote_clusters.RemoteCluster, ...])
+    peerings = queries.optional("/v1/peerings", tuple[remote_clusters.Peering, ...])
+    return remote_clusters.of_remote_clusters(clusters or (), peerings or ())
 
 
-def _of_replication(queries: Queries, members: Sequence[findings.Member]) -> Iterator[Finding]:
+def _of_replication(queries: Queries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
     """Check replication. Only a known secondary reports a failed query, because older servers reject it."""
-    shape, look = replication_findings.EntryReplication, replication_findings.of_entry_replication
+    shape, look = replication.EntryReplication, replication.of_entry_replication
     is_secondary = any(PRIMARY_TAG in one.tags for one in members)
     found = queries.evaluate("cluster", "/v1/operator/replication", shape, look)
     return (one for one in found if is_secondary or one.level != "unknown")
 
 
-def _of_access(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
+def _of_access(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
     """Yield findings about server health, agent certificates, ACLs and the default intention policy.
 
     `own` is the response of /v1/agent/self, if available. For an agent in -dev mode, only server health is checked.
     """
     config = own.debug_config if own else {}
-    look = partial(findings.of_servers, is_for_trying=bool(config.get("DevMode")))
-    yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", findings.Health, look)
+    look = partial(cluster.of_servers, is_for_trying=bool(config.get("DevMode")))
+    yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", cluster.Health, look)
     members = queries.cached("/v1/agent/members", tuple) or ()
-    if health := queries.cached("/v1/operator/autopilot/health", findings.Health):
-        yield from server_findings.of_raft_membership(health, members)
+    if health := queries.cached("/v1/operator/autopilot/health", cluster.Health):
+        yield from servers.of_raft_membership(health, members)
     if config.get("DevMode"):
         yield Finding("access", "everybody", "well", "access is unrestricted, as expected with -dev")
         return
-    yield from queries.evaluate("access", "/v1/operator/tls", findings.AgentsTls, findings.of_agents_tls)
-    if tls := queries.cached("/v1/operator/tls", findings.AgentsTls):
-        yield from findings.of_revoked(tls)
-    yield from queries.evaluate("access", "/v1/acl/mode", findings.Mode, findings.of_mode)
+    yield from queries.evaluate("access", "/v1/operator/tls", cluster.AgentsTls, cluster.of_agents_tls)
+    if tls := queries.cached("/v1/operator/tls", cluster.AgentsTls):
+        yield from cluster.of_revoked(tls)
+    yield from queries.evaluate("access", "/v1/acl/mode", cluster.Mode, cluster.of_mode)
     if config.get("ACLsEnabled"):
-        yield from queries.evaluate("access", "/v1/acl/replication", findings.Replication, findings.of_replication)
+        yield from queries.evaluate("access", "/v1/acl/replication", cluster.Replication, cluster.of_replication)
         yield from _of_auth_methods(queries)
-    yield from setting_findings.of_server_settings(members)
+    yield from settings.of_server_settings(members)
     if own:
-        yield findings.of_calls(own)
-        yield from setting_findings.of_intention_policies(own, members)
+        yield cluster.of_calls(own)
+        yield from settings.of_intention_policies(own, members)
 
 
 def _of_auth_methods(queries: Queries) -> Iterator[Finding]:
-    shape = setting_findings.AuthMethod
+    shape = settings.AuthMethod
 
-    def look(methods: tuple[setting_findings.AuthMethod, ...]) -> Iterator[Finding]:
+    def look(methods: tuple[settings.AuthMethod, ...]) -> Iterator[Finding]:
         for method in methods:
-            yield from queries.evaluate(
-                "access", f"/v1/acl/auth-method/{method.name}", shape, setting_findings.of_auth_method
-            )
+            yield from queries.evaluate("access", f"/v1/acl/auth-method/{method.name}", shape, settings.of_auth_method)
 
-    return queries.evaluate("access", "/v1/acl/auth-methods", tuple[setting_findings.AuthMethod, ...], look)
+    return queries.evaluate("access", "/v1/acl/auth-methods", tuple[settings.AuthMethod, ...], look)
 
 
-def _of_services(queries: Queries, own: findings.Own | None) -> Iterator[Finding]:
-    proxies = queries.cached("/v1/agent/proxy/config", findings.Proxies)
+def _of_services(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
+    local = queries.cached("/v1/agent/proxy/config", cluster.Proxies)
     node = own.debug_config.get("NodeName", "") if own else ""
-    of_health = partial(findings.of_services, local=proxies.problems if proxies else (), node=node)
-    yield from queries.evaluate("services", "/v1/mesh/overview", findings.Overview, of_health)
-    overview = queries.cached("/v1/mesh/overview", findings.Overview)
+    of_health = partial(cluster.of_services, local=local.problems if local else (), node=node)
+    yield from queries.evaluate("services", "/v1/mesh/overview", cluster.Overview, of_health)
+    overview = queries.cached("/v1/mesh/overview", cluster.Overview)
     if overview is None:
         return
     analysis = queries.cached("/v1/resources/analysis", tuple) or ()
 
-    def look(traffic: Traffic) -> Iterator[Finding]:
-        yield from findings.of_silent(traffic, overview)
-        yield from traffic_findings.of_traffic(
-            traffic, overview, analysis, queries.sample, queries.failing_hop, queries.terminating_gateways
+    def look(metrics: Traffic) -> Iterator[Finding]:
+        yield from cluster.of_silent(metrics, overview)
+        yield from traffic.of_traffic(
+            metrics, overview, analysis, queries.sample, queries.failing_hop, queries.terminating_gateways
         )
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
-    if egress := queries.optional("/v1/mesh/egress", traffic_findings.ObservedEgress):  # older agents lack it
-        yield from traffic_findings.of_egress(egress, datetime.now(UTC))
+    if egress := queries.optional("/v1/mesh/egress", traffic.ObservedEgress):  # older agents lack it
+        yield from traffic.of_egress(egress, datetime.now(UTC))
 
 
-def _of_catalog(queries: Queries, own: findings.Own) -> Iterator[Finding]:
+def _of_catalog(queries: Queries, own: cluster.Own) -> Iterator[Finding]:
     if local := queries.cached("/v1/agent/services", dict):
         path = f"/v1/catalog/node/{segment(own.debug_config.get('NodeName', ''))}"
-        shape: Any = findings.CatalogNode | None
-        yield from queries.evaluate("services", path, shape, partial(findings.of_catalog, local=local))
+        shape: Any = cluster.CatalogNode | None
+        yield from queries.evaluate("services", path, shape, partial(cluster.of_catalog, local=local))
 
 
-def _of_https(own: findings.Own, now: datetime) -> Iterator[Finding]:
+def _of_https(own: cluster.Own, now: datetime) -> Iterator[Finding]:
     """Check the expiry of the certificate that the HTTPS listener serves, which may differ from the file on disk."""
     for address in (own.debug_config.get("HTTPSAddrs") or [])[:1]:
         try:
-            yield findings.of_https(host_findings.certificate_end(address.removeprefix("tcp://")), now)
+            yield cluster.of_https(host_findings.certificate_end(address.removeprefix("tcp://")), now)
         except (OSError, ValueError) as error:
             yield Finding("certificates", "https", "unknown", f"not checked: {error}")
 
@@ -295,7 +284,7 @@ def _of_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[Fin
         if (service.get("Proxy") or {}).get("Mode") == "transparent"
         and (service.get("Meta") or {}).get(EXTERNAL_SOURCE) != "kubernetes"
     )
-    own, members = queries.cached("/v1/agent/self", findings.Own), queries.optional("/v1/agent/members", list)
+    own, members = queries.cached("/v1/agent/self", cluster.Own), queries.optional("/v1/agent/members", list)
     gossip_port = own.debug_config.get("SerfPortLAN", 0) if own else 0
     return host_findings.of_redirections(frozenset(transparent), gossip_port, members)
 

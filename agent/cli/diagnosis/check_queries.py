@@ -8,10 +8,11 @@ from typing import Final, TypeVar
 import httpx
 import msgspec
 
+from agent.analysis.checks.finding import Finding
+from agent.analysis.checks.traffic import Call
+from agent.analysis.traffic_metrics import FailingHop
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, is_filtered, segment
-from agent.cli.common.failing_hops import FailingHop, ask_failing_hop
-from agent.cli.diagnosis.findings import Finding
-from agent.cli.diagnosis.traffic_findings import Call
+from agent.cli.common.failing_hops import ask_failing_hop
 from agent.parsing.error_texts import missing_permission
 from mesh.errors import OUTAGES, Code
 from mesh.names import fold

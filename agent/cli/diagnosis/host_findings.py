@@ -15,7 +15,8 @@ from typing import Final
 import click
 from cryptography.x509 import load_der_x509_certificate
 
-from agent.cli.diagnosis.findings import Finding, Usage, files_finding, of_disk
+from agent.analysis.checks.cluster import Usage, files_finding, of_disk
+from agent.analysis.checks.finding import Finding
 from agent.cli.local import nftables
 from agent.config.values import Ports
 from agent.net.addresses import split_address

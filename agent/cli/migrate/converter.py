@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from agent.cli.common.manifest_files import read_manifests
-from agent.cli.common.output import counted, printable
-from mesh.errors import ConfigError
+from agent.cli.common.output import printable
+from mesh.errors import ConfigError, counted
 
 if TYPE_CHECKING:
     from agent.migrate.converter import Converter

@@ -3,9 +3,9 @@
 import click
 
 from agent.cli.common.flags import GoCommand, api_flags
-from agent.cli.common.output import counted
 from agent.cli.migrate.clusters import connect_consul, connect_mesh, consul_flags, process_name
 from agent.cli.migrate.status import print_only_in_mesh
+from mesh.errors import counted
 
 
 @click.command(cls=GoCommand)

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 import click
 
 from agent.cli.common.flags import Duration, GoCommand, api_flags, format_flag
-from agent.cli.common.output import counted, print_json, print_table, printable
+from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.migrate.clusters import connect_consul, connect_mesh, consul_flags
+from mesh.errors import counted
 
 if TYPE_CHECKING:
     from agent.migrate.mirror.status import Status

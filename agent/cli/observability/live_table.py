@@ -4,15 +4,14 @@ from typing import Final, Literal, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
+from agent.analysis.traffic_metrics import Level, Traffic
 from agent.cli.common.output import printable
 from agent.cli.observability.signals_view import (
     SORTS,
-    Level,
     Overview,
     Row,
     Shown,
     Table,
-    Traffic,
     edges_table,
     fitted,
     ordered,

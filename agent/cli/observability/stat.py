@@ -6,6 +6,7 @@ import sys
 import click
 import msgspec
 
+from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, connect
 from agent.cli.common.failing_hops import ask_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
@@ -15,7 +16,6 @@ from agent.cli.observability.signals_view import (
     SORTS,
     Overview,
     Table,
-    Traffic,
     edges_table,
     fitted,
     ordered,

@@ -10,9 +10,9 @@ from agent.cli.common.client import Api, CallFailed, Json, connect, print_warnin
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.local_writes import note_local_write
-from agent.cli.common.output import counted, print_columns, print_json, print_table
+from agent.cli.common.output import print_columns, print_json, print_table
 from agent.cli.common.value_file import read_document, read_value
-from mesh.errors import Code
+from mesh.errors import Code, counted
 from mesh.model.intention import peer_source
 
 _CHECK_FAILED_STATUS = 2  # 1 means denied

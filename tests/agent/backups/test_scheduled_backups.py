@@ -13,12 +13,12 @@ import pytest
 import trio
 import trio.testing
 
+from agent.analysis.checks.servers import ServerBackups, of_backups
 from agent.api.operations.diagnostics import DiagnosticsApi
 from agent.backups.archives import Captured
 from agent.backups.folder import BackupFolder
 from agent.backups.schedule import ScheduledBackups
 from agent.backups.snapshot_archive import ArchiveMeta, pieces, read_archive
-from agent.cli.diagnosis.server_findings import ServerBackups, of_backups
 from agent.config.values import BackupSchedule
 from agent.http.params import Params
 from agent.http.request import ApiRequest

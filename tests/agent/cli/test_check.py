@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from agent.cli.diagnosis import findings, host_findings
-from agent.cli.diagnosis.check import check
-from agent.cli.diagnosis.findings import (
+from agent.analysis.checks import cluster
+from agent.analysis.checks.cluster import (
     AgentsTls,
     Certified,
     Health,
@@ -30,8 +29,10 @@ from agent.cli.diagnosis.findings import (
     Service,
     Usage,
 )
+from agent.analysis.traffic_metrics import ServiceRow, Silent, Traffic
+from agent.cli.diagnosis import host_findings
+from agent.cli.diagnosis.check import check
 from agent.cli.main import cli
-from agent.cli.observability.signals_view import ServiceRow, Silent, Traffic
 from agent.sidecars.external_proxies import NOT_CONNECTED
 from tests.support.host.loopback import free_ports
 
@@ -72,72 +73,72 @@ SILENT = Traffic(
 @pytest.mark.parametrize(
     ("found", "levels", "said"),
     [
-        (findings.of_agent(own()), "well well well", ""),
-        (findings.of_agent(own(clock_behind_s="-90")), "failure well well", "90 s ahead of"),
-        (findings.of_agent(own(files_max="1024")), "well warning well", "1024"),
-        (findings.of_agent(Own({}, {})), "well well well", ""),  # an agent of another version
-        ([findings.of_disk("agent", Usage(1000 * GIB, 50 * GIB, "/d"))], "well", "50.0 GiB"),
-        ([findings.of_disk("agent", Usage(20 * GIB, GIB, "/d"))], "warning", "1.0 GiB"),
-        ([findings.of_disk("agent", Usage(20 * GIB, GIB // 10, "/d"))], "failure", "0.1 GiB"),
-        ([findings.of_disk("agent", Usage(20 * GIB, 10 * GIB, "/d", 1000, 1))], "failure", "inode"),
-        ([findings.of_leader("")], "failure", "writes fail"),
+        (cluster.of_agent(own()), "well well well", ""),
+        (cluster.of_agent(own(clock_behind_s="-90")), "failure well well", "90 s ahead of"),
+        (cluster.of_agent(own(files_max="1024")), "well warning well", "1024"),
+        (cluster.of_agent(Own({}, {})), "well well well", ""),  # an agent of another version
+        ([cluster.of_disk("agent", Usage(1000 * GIB, 50 * GIB, "/d"))], "well", "50.0 GiB"),
+        ([cluster.of_disk("agent", Usage(20 * GIB, GIB, "/d"))], "warning", "1.0 GiB"),
+        ([cluster.of_disk("agent", Usage(20 * GIB, GIB // 10, "/d"))], "failure", "0.1 GiB"),
+        ([cluster.of_disk("agent", Usage(20 * GIB, 10 * GIB, "/d", 1000, 1))], "failure", "inode"),
+        ([cluster.of_leader("")], "failure", "writes fail"),
         (
-            findings.of_servers(Health(0, (server("a"), server("b", healthy=False), server("c"))), is_for_trying=False),
+            cluster.of_servers(Health(0, (server("a"), server("b", healthy=False), server("c"))), is_for_trying=False),
             "failure warning",
             "b: down",
         ),
-        (findings.of_servers(Health(0, (server("a"),)), is_for_trying=True), "well", ""),
+        (cluster.of_servers(Health(0, (server("a"),)), is_for_trying=True), "well", ""),
         (
-            findings.of_members([Member(f"n{i}", 4 if i else 1, {"mesh": "1"}) for i in range(15)]),
+            cluster.of_members([Member(f"n{i}", 4 if i else 1, {"mesh": "1"}) for i in range(15)]),
             "warning well",
             "14 failed: n1, n10, n11, n12, n13, n14, n2, n3, n4, n5 and 4 more",
         ),
         (
-            findings.of_members([Member("a", 1, {"mesh": "1"}), Member("b", 1, {"mesh": "2"})]),
+            cluster.of_members([Member("a", 1, {"mesh": "1"}), Member("b", 1, {"mesh": "2"})]),
             "well warning",
             "1 on 1, 1 on 2",
         ),
-        (findings.of_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=())), "well well", ""),
+        (cluster.of_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=())), "well well", ""),
         (
-            findings.of_agents_tls(
+            cluster.of_agents_tls(
                 AgentsTls(required=False, gossip_encrypted=False, members=(Certified("old", "alive", "plain"),))
             ),
             "warning warning",
             "no certificate yet: old",
         ),
         (
-            findings.of_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=(), guards_servers=False)),
+            cluster.of_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=(), guards_servers=False)),
             "warning well",
             "enough to add a server",
         ),
-        ([findings.of_mode(Mode("deny", "allow"))], "warning", "default policy is allow"),
-        ([findings.of_mode(Mode(mode)) for mode in ("off", "warn", "deny")], "warning warning well", "port 8500"),
-        (findings.of_replication(copies(enabled=False)), "", ""),
-        (findings.of_replication(copies()), "well", "replicated from dc1"),
-        (findings.of_replication(copies(last_error=NOW + timedelta(1))), "warning", "may be stale: away"),
-        ([findings.of_roots(root(days), NOW) for days in (900, 10, -1)], "well warning failure", "in 10 days"),
-        ([findings.of_roots(Roots(None), NOW)], "failure", "no CA"),
+        ([cluster.of_mode(Mode("deny", "allow"))], "warning", "default policy is allow"),
+        ([cluster.of_mode(Mode(mode)) for mode in ("off", "warn", "deny")], "warning warning well", "port 8500"),
+        (cluster.of_replication(copies(enabled=False)), "", ""),
+        (cluster.of_replication(copies()), "well", "replicated from dc1"),
+        (cluster.of_replication(copies(last_error=NOW + timedelta(1))), "warning", "may be stale: away"),
+        ([cluster.of_roots(root(days), NOW) for days in (900, 10, -1)], "well warning failure", "in 10 days"),
+        ([cluster.of_roots(Roots(None), NOW)], "failure", "no CA"),
         (
-            [one for days in (20, 5, -1) for one in findings.of_own_certificate(certified(days), NOW)],
+            [one for days in (20, 5, -1) for one in cluster.of_own_certificate(certified(days), NOW)],
             "well warning failure",
             "in 5 days",
         ),
-        (findings.of_own_certificate(certified(20, is_given="true"), NOW), "warning", "in 20 days"),
-        (findings.of_own_certificate(own(), NOW), "", ""),
-        ([findings.of_https(NOW + timedelta(days=20), NOW)], "warning", "the API's certificate expires"),
+        (cluster.of_own_certificate(certified(20, is_given="true"), NOW), "warning", "in 20 days"),
+        (cluster.of_own_certificate(own(), NOW), "", ""),
+        ([cluster.of_https(NOW + timedelta(days=20), NOW)], "warning", "the API's certificate expires"),
         (
-            findings.of_services(
+            cluster.of_services(
                 Overview((Service("a", 1, 2, "why a"), Service("b", 1, 1, ""), Service("c", 0, 1, "")))
             ),
             "warning failure",
             "why a",
         ),
         (
-            findings.of_proxies(Proxies((Problem("web-sidecar-proxy", "port 80 is taken"),))),
+            cluster.of_proxies(Proxies((Problem("web-sidecar-proxy", "port 80 is taken"),))),
             "warning",
             "port 80 is taken",
         ),
-        (findings.of_silent(SILENT, SOME), "failure warning warning", "nothing listens at 127.0.0.1:80 on n1"),
+        (cluster.of_silent(SILENT, SOME), "failure warning warning", "nothing listens at 127.0.0.1:80 on n1"),
     ],
 )
 def test_each_fault_is_named_with_what_mends_it(found, levels: str, said: str) -> None:
@@ -187,7 +188,7 @@ def test_a_host_without_an_agent_is_looked_at_by_itself(tmp_path) -> None:
 
 
 def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_back():
-    (finding,) = findings.of_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED),)))
+    (finding,) = cluster.of_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED),)))
     assert "`mesh connect envoy -proxy-id web-sidecar-proxy`" in finding.mend
     assert "-release" in finding.mend
 
@@ -196,6 +197,6 @@ def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_b
 def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, is_cause):
     why = "check 'Connect Sidecar Listening' on n1: TCP connect 10.0.0.1:21000: Connection refused"
     local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web"),)
-    (finding,) = findings.of_services(Overview((Service("web", 1, 1, why),)), local, node)
+    (finding,) = cluster.of_services(Overview((Service("web", 1, 1, why),)), local, node)
     assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
     assert ("alias_service" in finding.mend) != is_cause

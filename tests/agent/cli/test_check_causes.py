@@ -6,16 +6,16 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pytest
 
+from agent.analysis.checks import cluster, connection
+from agent.analysis.checks.cluster import Analyzed, Health, Member, Overview, Own, Server, Service
+from agent.analysis.checks.connection import Gauge, Metrics, has_subscriptions, of_connection
+from agent.analysis.checks.finding import Finding
+from agent.analysis.checks.servers import of_raft_membership
+from agent.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, of_egress, of_traffic
+from agent.analysis.traffic_metrics import EdgeRow, Silent, Traffic
 from agent.cli.common.client import Api, CallFailed
-from agent.cli.diagnosis import connection_findings, findings
 from agent.cli.diagnosis.check import ranked
 from agent.cli.diagnosis.check_queries import Queries
-from agent.cli.diagnosis.connection_findings import Gauge, Metrics, has_subscriptions, of_connection
-from agent.cli.diagnosis.findings import Finding, Health, Member, Overview, Own, Server, Service
-from agent.cli.diagnosis.policy_findings import Analyzed
-from agent.cli.diagnosis.server_findings import of_raft_membership
-from agent.cli.diagnosis.traffic_findings import Call, ExternalCalls, ObservedEgress, of_egress, of_traffic
-from agent.cli.observability.signals_view import EdgeRow, Silent, Traffic
 
 ALIVE, FAILED = 1, 4
 CLIENT = Member("c1", ALIVE, {"role": "node"})
@@ -72,7 +72,7 @@ def test_a_subscription_stream_that_is_down_is_reported_if_the_servers_offer_one
     assert not has_subscriptions(own(), [server("s1", ft_sub="1"), server("s2")])
     assert not has_subscriptions(Own({}, {"consul": {"server": "true"}}), [server("s1", ft_sub="1")])
     gauges = [("mesh.subscriptions.current", 0), ("mesh.host1.subscriptions.current", 1), ("other", 0)]
-    found = [list(connection_findings.of_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
+    found = [list(connection.of_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
     assert [[one.level for one in each] for each in found] == [["warning"], ["well"], []]
 
 
@@ -138,7 +138,7 @@ def test_a_failed_host_precedes_the_services_that_fail_with_it(instances, level)
     why = f"1 of {instances} instances critical: check 'Serf Health Status' on b: Agent not live or unreachable"
     overview = Overview(tuple(Service(name, 1, instances, why) for name in ("api", "db")))
     members = [CLIENT, Member("a", FAILED, {}), Member("b", FAILED, {})]
-    found = findings.with_node_outages([*findings.of_members(members), *findings.of_services(overview)])
+    found = cluster.with_node_outages([*cluster.of_members(members), *cluster.of_services(overview)])
     host, api, db, *_ = ranked(found)
     assert [(one.name, one.level) for one in (host, api, db)] == [("members", level), ("api", level), ("db", level)]
     assert api.mend.endswith("mesh force-leave b")
@@ -192,7 +192,7 @@ def responding(status: int, body: str) -> Queries:
 
 
 def of_health(queries: Queries) -> list[Finding]:
-    return list(queries.evaluate("cluster", HEALTH, Health, lambda one: findings.of_servers(one, is_for_trying=False)))
+    return list(queries.evaluate("cluster", HEALTH, Health, lambda one: cluster.of_servers(one, is_for_trying=False)))
 
 
 def test_the_429_of_unhealthy_servers_is_read_as_their_health():
@@ -234,7 +234,7 @@ def test_one_denied_essential_check_is_tolerated_but_not_two():
     assert queries.obstacle() is None
     of_health(queries)
     assert list(queries.coverage()) == []
-    list(queries.evaluate("agent", "/v1/agent/self", Own, findings.of_agent))
+    list(queries.evaluate("agent", "/v1/agent/self", Own, cluster.of_agent))
     (found,) = queries.coverage()
     assert (found.level, found.text) == (
         "failure",
@@ -251,7 +251,7 @@ def test_a_token_that_only_the_agent_knows_limits_the_checks_without_a_failure()
     queries = Queries(Api(httpx.Client(transport=httpx.MockTransport(respond), base_url="http://agent"), "agent", {}))
     list(queries.evaluate("agent", "/v1/agent/self", Own, lambda _: ()))
     assert of_health(queries) == []
-    assert list(queries.evaluate("services", "/v1/mesh/overview", Overview, findings.of_services)) == []
+    assert list(queries.evaluate("services", "/v1/mesh/overview", Overview, cluster.of_services)) == []
     (found,) = queries.coverage()
     assert found.level == "unknown"
     assert "recovery token" in found.text
@@ -270,8 +270,8 @@ def test_another_cluster_with_this_datacenters_name_is_a_failure():
         server("former.dc1", FAILED, dc="dc1", cid="b"),
         server("s1.dc2", dc="dc2", cid="c"),
     ]
-    assert not list(connection_findings.of_datacenter_name(members, harmless))
-    (found,) = connection_findings.of_datacenter_name(members, [*harmless, server("other.dc1", dc="dc1", cid="b")])
+    assert not list(connection.of_datacenter_name(members, harmless))
+    (found,) = connection.of_datacenter_name(members, [*harmless, server("other.dc1", dc="dc1", cid="b")])
     assert (found.level, found.text.rpartition(": ")[2]) == ("failure", "other.dc1")
 
 

@@ -3,15 +3,11 @@
 import pytest
 from rich.cells import cell_len
 
+from agent.analysis.traffic_metrics import EdgeRow, ServiceRow, Signals, Silent, Traffic
 from agent.cli.observability.live_table import LiveTable
 from agent.cli.observability.signals_view import (
-    EdgeRow,
     Overview,
-    ServiceRow,
-    Signals,
-    Silent,
     State,
-    Traffic,
     duration,
     edges_table,
     fitted,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.cli.diagnosis.proxy_findings import Proxy, ProxyList, StaleAgent, of_updates
+from agent.analysis.checks.proxies import Proxy, ProxyList, StaleAgent, of_updates
 
 
 def problems(*proxies, stale=()):

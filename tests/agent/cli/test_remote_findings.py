@@ -2,12 +2,12 @@
 
 import pytest
 
-from agent.cli.common.failing_hops import FailingHop, failing_hop
-from agent.cli.diagnosis.findings import Overview
-from agent.cli.diagnosis.remote_findings import Peering, RemoteCluster, of_remote_clusters
-from agent.cli.diagnosis.traffic_findings import of_traffic
+from agent.analysis.checks.cluster import Overview
+from agent.analysis.checks.remote_clusters import Peering, RemoteCluster, of_remote_clusters
+from agent.analysis.checks.traffic import of_traffic
+from agent.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
+from agent.cli.common.failing_hops import failing_hop
 from agent.cli.observability import signals_view
-from agent.cli.observability.signals_view import EdgeRow, ServiceRow, Traffic
 from mesh.federation import import_problem
 
 EDGE = EdgeRow(source="web", destination="api@dc2", requests=10, failed=10)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.cli.diagnosis.replication_findings import EntryReplication, Restriction, of_entry_replication
+from agent.analysis.checks.replication import EntryReplication, Restriction, of_entry_replication
 
 
 def findings(primary="dc1", *, enabled=True, **fields):

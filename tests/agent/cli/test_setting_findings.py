@@ -2,8 +2,8 @@
 
 import pytest
 
-from agent.cli.diagnosis.findings import Member, Own
-from agent.cli.diagnosis.setting_findings import AuthMethod, of_auth_method, of_intention_policies, of_server_settings
+from agent.analysis.checks.cluster import Member, Own
+from agent.analysis.checks.settings import AuthMethod, of_auth_method, of_intention_policies, of_server_settings
 from agent.config import load
 from agent.gossip.security_tags import security_tags
 from agent.gossip.servers import CLIENT_ROLE, SERVER_ROLE, VERSION_TAG

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.diagnosis.findings import Health, Server, of_servers
+from agent.analysis.checks.cluster import Health, Server, of_servers
 from agent.config import load
 from agent.gossip import servers as membership
 from agent.leader import voters

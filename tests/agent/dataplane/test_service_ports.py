@@ -7,8 +7,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.analysis.changes import traffic_changes
+from agent.analysis.checks.traffic_config import analyse
 from agent.analysis.explanation import ExplainedRequest, explain
-from agent.analysis.findings import analyse
 from agent.definitions.resources import read_resources
 from agent.rpc.traffic_calls import EdgesGathered
 from tests.support.resources.field_table import manifest

@@ -6,8 +6,8 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from agent.analysis.findings import analyse
-from agent.analysis.policy_findings import PolicyChecks
+from agent.analysis.checks.policies import PolicyChecks
+from agent.analysis.checks.traffic_config import analyse
 from agent.definitions.resources import read_resources
 from agent.sidecars.chain_check import check_apply
 from mesh.model.command import EntriesApply

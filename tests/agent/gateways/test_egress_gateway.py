@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from agent.analysis.egress_findings import egress_findings
+from agent.analysis.checks.egress import egress_findings
 from agent.analysis.explanation import ExplainedRequest, explain
 from agent.analysis.gateway_state import GatewayReader
 from agent.analysis.url_explanation import explain_url, with_gateways

@@ -3,8 +3,8 @@
 import pytest
 
 from agent.analysis.changes import traffic_changes
-from agent.analysis.findings import analyse
-from agent.analysis.route_findings import route_findings
+from agent.analysis.checks.routes import route_findings
+from agent.analysis.checks.traffic_config import analyse
 from agent.gossip.servers import VERSION_TAG
 from agent.sidecars.chain_check import check_apply
 from mesh.model.command import EntriesApply

@@ -7,7 +7,7 @@ import pytest
 
 from agent.analysis.admission import InboundSidecar
 from agent.analysis.changes import traffic_changes
-from agent.analysis.findings import analyse
+from agent.analysis.checks.traffic_config import analyse
 from agent.definitions.resources import read_resources
 from mesh.http.head import RequestHead
 from mesh.model.catalog import Node, Proxy, Service

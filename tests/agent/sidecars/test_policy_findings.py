@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.analysis.policy_findings import PolicyChecks
+from agent.analysis.checks.policies import PolicyChecks
 from agent.definitions.resources import read_resources
 from agent.gossip.security_tags import INTENTIONS_TAG
 from agent.gossip.servers import VERSION_TAG

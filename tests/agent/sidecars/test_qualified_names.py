@@ -2,8 +2,8 @@
 
 import pytest
 
-from agent.analysis.findings import analyse
-from agent.analysis.route_findings import route_findings
+from agent.analysis.checks.routes import route_findings
+from agent.analysis.checks.traffic_config import analyse
 from agent.sidecars.chain_check import check_apply, stored_entries
 from mesh.model.catalog import VIRTUAL_NETWORK, Node, Proxy, Service
 from mesh.model.check import Check

@@ -5,8 +5,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.analysis.changes import traffic_changes
+from agent.analysis.checks.traffic_config import analyse
 from agent.analysis.explanation import ExplainedRequest, explain
-from agent.analysis.findings import analyse
 from agent.analysis.gateway_state import GatewayReader
 from agent.analysis.inbound_explanation import explain_inbound
 from agent.analysis.remote_calls import WAN_WAIT_S

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from agent.analysis.checks.routes import route_findings
+from agent.analysis.checks.traffic_config import analyse
 from agent.analysis.explanation import ExplainedRequest, explain
-from agent.analysis.findings import analyse
-from agent.analysis.route_findings import route_findings
 from agent.definitions.resources import read_resources
 from agent.gossip.security_tags import INTENTIONS_TAG
 from agent.gossip.servers import VERSION_TAG

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 import trio
 
+from agent.analysis.checks.servers import AgentOverload, of_overload
 from agent.api.coordination.kv import KvApi
 from agent.api.middleware.read_admission import admitted
 from agent.api.operations.diagnostics import DiagnosticsApi
-from agent.cli.diagnosis.server_findings import AgentOverload, of_overload
 from agent.http.params import Params
 from agent.http.replies import begin, finish
 from agent.http.request import ApiRequest, ApiResponse, Route

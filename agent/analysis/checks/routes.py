@@ -5,7 +5,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from agent.analysis.findings import Finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, some_names
 from agent.analysis.located import Located, in_namespace
 from agent.analysis.workloads import MemberTags, release_of
 from agent.sidecars.chain_check import computed
@@ -35,14 +35,16 @@ async def route_findings(backend: Backend, entries: Iterable[ConfigEntry], membe
         translations = await computed(resources, partial(_translated, resources.values(), homes))
     older = [node for node, tags in members.items() if release_of(tags) != "current"] if translations else []
     found = [
-        Finding(code, str(translation.source), text, advice)
+        config_finding(code, str(translation.source), text, advice)
         for translation in translations
         for service in sorted(translation.services)
         for code, text, advice in _problems(translation, service, homes, located.instances.get(service.name, ()), older)
     ]
     if older:
         text = f"callers on {some_names(older)} have an older agent, which skips the rules that delegate"
-        found += (Finding(_OLDER_CALLER, str(one.source), text, _UPGRADE) for one in translations if one.delegates)
+        found += (
+            config_finding(_OLDER_CALLER, str(one.source), text, _UPGRADE) for one in translations if one.delegates
+        )
     return found
 
 

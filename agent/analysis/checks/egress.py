@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterator, Sequence
 
-from agent.analysis.findings import Finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, some_names
 from agent.analysis.gateway_entry import gateway_views
 from agent.analysis.gateway_state import GatewayState
 from agent.sidecars.chain_check import computed
@@ -45,15 +45,17 @@ def _find(
                     unguarded.update(filter(access.is_restricted, hosts))
         if closed:
             text = f"the gateway denies every call to {some_names(closed)}, because no intention allows a caller"
-            yield Finding("egress-denied", view.name, text, f"mesh intention create CALLER {shlex.quote(min(closed))}")
+            yield config_finding(
+                "egress-denied", view.name, text, f"mesh intention create CALLER {shlex.quote(min(closed))}"
+            )
         for host in sorted(denied):
             text = f"every call to {host} through the gateway fails, because an intention denies the gateway itself"
             command = f"mesh intention create -replace {shlex.quote(view.name)} {shlex.quote(host)}"
-            yield Finding("egress-denied", view.name, text, command)
+            yield config_finding("egress-denied", view.name, text, command)
         if unguarded:
             text = (
                 f"the gateway cannot enforce the intentions of {some_names(unguarded)}: its listener does not "
                 "identify callers, so anyone who can reach that port can call them"
             )
             advice = "use ISTIO_MUTUAL on the listener, or restrict its port with a firewall"
-            yield Finding("egress-unauthenticated", view.name, text, advice)
+            yield config_finding("egress-unauthenticated", view.name, text, advice)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from agent.cli.diagnosis.findings import Finding
+from agent.analysis.checks.finding import Finding
 from agent.parsing.error_texts import Cause, cause_of
 
 

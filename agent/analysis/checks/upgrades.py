@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.analysis.findings import Finding, some_names
-from agent.analysis.ignored_settings import is_about_no_effect
+from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.ignored_settings import is_about_no_effect
 from agent.analysis.workloads import MemberTags, Workloads
 from agent.config.documents import read_yaml
 from agent.definitions.resources import read_resources
@@ -44,7 +44,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
             f"TLS takes effect when you upgrade {some_names(set[str]().union(*nodes.values()))}. Clients and servers "
             f"that are not proxies of this cluster{native} then need one of its versions and cipher suites"
         )
-        yield Finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
+        yield config_finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
     for service, older in sorted(nodes.items()):
         limit_kb = lenient_body(stored.get(("service-defaults", service))).count("MaxRequestHeadersKB")
         if 0 < limit_kb * 1024 < HEAD_BYTES_MAX:
@@ -52,7 +52,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
                 f"MaxRequestHeadersKB takes effect when you upgrade {some_names(older)}. Requests with more than "
                 f"{limit_kb} KiB of headers then get 431"
             )
-            yield Finding(
+            yield config_finding(
                 "changed-meaning", f"service-defaults {service}", text, "check its callers, or raise the limit"
             )
 
@@ -74,7 +74,7 @@ def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, memb
         if older := {node for node in nodes if _ignores_limits(node, members)}:
             text = f"the older agent on {some_names(older)} ignores AllowedAddresses, and connects to any address"
             advice = "upgrade the agent, or stop the gateway there"
-            yield Finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
+            yield config_finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
 
 
 def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:

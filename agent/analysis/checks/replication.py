@@ -5,8 +5,9 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.common.output import counted
-from agent.cli.diagnosis.findings import NAMES_MAX, Finding, Level
+from agent.analysis.checks.cluster import NAMES_MAX
+from agent.analysis.checks.finding import Finding, Level
+from mesh.errors import counted
 
 LAG_S_FAILING: Final = 60.0  # longer than an election or a restart takes
 

@@ -3,11 +3,10 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 
-import msgspec
-
+from agent.analysis.checks.finding import Finding, config_finding
+from agent.analysis.checks.ports import port_problems
+from agent.analysis.checks.remote_references import remote_problems
 from agent.analysis.located import Located, in_namespace
-from agent.analysis.port_findings import port_problems
-from agent.analysis.remote_findings import remote_problems
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
@@ -29,24 +28,7 @@ from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule
 from mesh.traffic.service_resources import service_label
 
-NAMES_MAX = 5  # in one finding
 _ROUTING_KINDS = ("service-traffic", "service-router", "service-splitter", "service-resolver")
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """A problem. `code` is the same in every version, and `subject` is a service or a resource."""
-
-    code: str
-    subject: str
-    text: str
-    advice: str
-
-
-def some_names(names: Iterable[str], separator: str = ", ") -> str:
-    """Return the first few names in order, and the number of the others."""
-    ordered = sorted(names)
-    more = len(ordered) - NAMES_MAX
-    return separator.join(ordered[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacenter: str) -> tuple[Finding, ...]:
@@ -72,7 +54,7 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
         if any(row.service.kind in EDGE_KINDS for row in located.registered.get(name, ()))
     }
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value
-    remote = [Finding(*one) for one in await remote_problems(backend, chains, intentions)]
+    remote = await remote_problems(backend, chains, intentions)
     return await computed(
         stored,
         lambda: (
@@ -120,28 +102,32 @@ def _of_invalid_chains(errors: Mapping[str, str], config: EffectiveConfig) -> It
     if errors and any(entry.is_replicated for entry in config.entries.values()):
         advice = "change or delete the local entry that conflicts with the primary's; see `mesh replication status`"
         for service, error in errors.items():
-            yield Finding("replication-conflict", service, f"{error}, so sidecars keep their previous routes", advice)
+            yield config_finding(
+                "replication-conflict", service, f"{error}, so sidecars keep their previous routes", advice
+            )
 
 
 def _of_resources(config: EffectiveConfig) -> Iterator[Finding]:
     for translation in config.translations.values():
         subject = str(translation.source)
         for text in undefined_hosts(translation, config):
-            yield Finding("does-not-count", subject, text, "add a ServiceEntry for the host, or correct its name")
+            yield config_finding(
+                "does-not-count", subject, text, "add a ServiceEntry for the host, or correct its name"
+            )
         try:
             for text in conflicts(translation, config, once=True):
-                yield Finding(
+                yield config_finding(
                     "does-not-count", subject, text, "delete the resource or config entry that you do not need"
                 )
         except ConfigError as error:
-            yield Finding("does-not-count", subject, str(error), "merge them into one resource")
+            yield config_finding("does-not-count", subject, str(error), "merge them into one resource")
 
 
 def _permissive(config: EffectiveConfig) -> Iterator[Finding]:
     entries = config.entries
     subjects = [f"{one.kind} {one.name}" for one in entries.values() if one.body.get("MutualTLSMode") == "permissive"]
     for subject in (*subjects, *(["PeerAuthentication"] if config.policies.is_permissive else [])):
-        yield Finding(
+        yield config_finding(
             "permissive-mtls",
             subject,
             "sidecars accept plaintext connections without a client certificate",
@@ -161,7 +147,7 @@ def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
         for narrow in (one for one in for_all_callers if one.source == wildcard_for(wide.source)):
             own = any((one.source, one.destination) == (wide.source, narrow.destination) for one in rules)
             if wide.action != narrow.action and not own:
-                yield Finding(
+                yield config_finding(
                     "hidden-intention",
                     f"{wide.source} => {WILDCARD}",
                     f"this intention does not apply to calls to {narrow.destination}: "
@@ -171,7 +157,7 @@ def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
     for rule in rules:
         for number, permission in enumerate(rule.own_permissions[:-1]):
             if permission.get("HTTP") in ({"PathPrefix": "/"}, {}, None):
-                yield Finding(
+                yield config_finding(
                     "hidden-intention",
                     f"{rule.source} => {rule.destination}",
                     f"permission {number + 1} matches every request, so the permissions after it are never used",
@@ -189,7 +175,9 @@ def _of_chains(
         yield from _unreachable_rules(service, [rule for host in chain.routes.hosts for rule in host.rules])
         if service in uncounted or is_external(chain.service):  # its routes may lead to a gateway
             continue
-        yield from (Finding(code, service, text, advice) for code, text, advice in port_problems(chain, instances))
+        yield from (
+            config_finding(code, service, text, advice) for code, text, advice in port_problems(chain, instances)
+        )
         render = UpstreamRender(
             Upstream(service),
             UpstreamFacts(chain, {name: tuple(rows) for name, rows in instances.items()}),
@@ -207,7 +195,7 @@ def _of_chains(
             count = len(made.endpoints)
             if not count:
                 what = "a subset" if target.instances[0].filter else "a service"
-                yield Finding(
+                yield config_finding(
                     "no-instance",
                     service,
                     f"{target.name} is {what} with no instances, so requests routed to it get 503",
@@ -216,7 +204,7 @@ def _of_chains(
             elif chain.policies.get(made.name.lower(), TargetPolicy()).outlier and made.outlier is not None:
                 percent = made.outlier.max_ejection_percent
                 if made.outlier.is_enforcing and count * percent < 100 and not made.outlier.always_eject_one_host:
-                    yield Finding(
+                    yield config_finding(
                         "no-ejection",
                         service,
                         f"outlier detection cannot eject any instance of {target.name}: "
@@ -237,7 +225,7 @@ def _unreachable_rules(service: str, rules: Sequence[Rule]) -> Iterator[Finding]
     for number, rule in enumerate(rules[:-1]):
         if not rule.matches or RouteMatch() in rule.matches:
             rest = ", ".join(one.name for one in rules[number + 1 :])
-            yield Finding(
+            yield config_finding(
                 "never-reached",
                 service,
                 f"rule {rule.name} matches every request, so no request reaches {rest}",

@@ -5,7 +5,8 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.cli.diagnosis.findings import Finding, Member, Own, some_names
+from agent.analysis.checks.cluster import Member, Own, some_names
+from agent.analysis.checks.finding import Finding
 from agent.gossip.security_tags import ACL_DEFAULT_TAG, INTENTIONS_TAG, KEY_LIST_TAG, PRIMARY_TAG
 from agent.gossip.servers import SERVER_ROLE, VERSION_TAG
 from mesh.acl.method_config import method_config

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.analysis.findings import Finding
+from agent.analysis.checks.finding import Finding, config_finding
 from agent.definitions.config_entry import entry_notices
 from agent.definitions.resources import name_of
 from mesh.model.catalog import Service
@@ -22,6 +22,8 @@ def ignored_settings(entries: Iterable[ConfigEntry], services: Iterable[Service]
     """Yield a finding for each ignored part of a config entry, a resource or a proxy's registration."""
     for entry in entries:
         notes = filter(is_about_no_effect, document_of(entry).notes) if entry.kind == RESOURCE else entry_notices(entry)
-        yield from (Finding(_CODE, name_of(entry.kind, entry.name), one, "remove or correct it") for one in notes)
+        yield from (
+            config_finding(_CODE, name_of(entry.kind, entry.name), one, "remove or correct it") for one in notes
+        )
     keys = ((one.service, text) for one in services if one.proxy is not None for text in ignored_keys(one.proxy))
-    yield from (Finding(_CODE, name, text, "correct the registration") for name, text in dict.fromkeys(keys))
+    yield from (config_finding(_CODE, name, text, "correct the registration") for name, text in dict.fromkeys(keys))

@@ -6,7 +6,8 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.diagnosis.findings import Finding, Health, Member, some_names
+from agent.analysis.checks.cluster import Health, Member, some_names
+from agent.analysis.checks.finding import Finding
 from agent.gossip.servers import SERVER_ROLE
 
 OVERDUE_S: Final = 600.0  # beyond two intervals; allows for a slow backup and for clock offsets

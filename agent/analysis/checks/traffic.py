@@ -8,11 +8,10 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.common.failing_hops import FailingHop
-from agent.cli.common.output import counted
-from agent.cli.diagnosis.findings import Finding, Level, Overview, Service, some_names
-from agent.cli.diagnosis.policy_findings import Analyzed
-from agent.cli.observability.signals_view import FAILURES_MIN, WARNING_SHARE, EdgeRow, Traffic
+from agent.analysis.checks.cluster import Analyzed, Overview, Service, some_names
+from agent.analysis.checks.finding import Finding, Level
+from agent.analysis.traffic_metrics import FAILURES_MIN, WARNING_SHARE, EdgeRow, FailingHop, Traffic
+from mesh.errors import counted
 from mesh.model.destinations import is_local, split_label
 from mesh.names import fold
 

@@ -7,12 +7,12 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from agent.analysis.caller_findings import KnownCallers, matched_by_name
-from agent.analysis.envoy_notes import envoy_notes, has_conditions
-from agent.analysis.findings import Finding, some_names
-from agent.analysis.ignored_settings import ignored_settings
+from agent.analysis.checks.callers import KnownCallers, matched_by_name
+from agent.analysis.checks.envoy import envoy_notes, has_conditions
+from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.ignored_settings import ignored_settings
+from agent.analysis.checks.upgrades import ignored_addresses, limits_addresses, pending_limits, upgrade_problems
 from agent.analysis.located import Located
-from agent.analysis.upgrade_findings import ignored_addresses, limits_addresses, pending_limits, upgrade_problems
 from agent.analysis.workloads import MemberTags, Workload, Workloads
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
@@ -153,7 +153,7 @@ def _of_resources(
         else:
             found = list(_of_valid(document, workloads, callers, sources)) if document.kind in SELECTING_KINDS else []
             found += upgrade_problems(document)
-        yield from (Finding(code, subject, text, advice) for code, text, advice in found)
+        yield from (config_finding(code, subject, text, advice) for code, text, advice in found)
 
 
 _Problem = tuple[str, str, str]  # code, text and advice
@@ -338,7 +338,7 @@ def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Ite
         if rule.permissions and (closed := set(named)):
             text = f"the protocol of {some_names(closed)} is not http, so its permissions or JWT deny every connection"
             advice = "set Protocol to http in the service-defaults, and no other protocol in the registration"
-            yield Finding("needs-http", f"{rule.source} => {rule.destination}", text, advice)
+            yield config_finding("needs-http", f"{rule.source} => {rule.destination}", text, advice)
     hosts = set(map(fold, chain.from_iterable(one.names for one in everything.outside)))
     external = [rule for rule in intentions if fold(rule.destination) in hosts]
     ignoring: dict[str, set[str]] = {}
@@ -348,4 +348,6 @@ def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Ite
                 subject = f"{denying.source} => {denying.destination}"
                 ignoring.setdefault(subject, set()).add(f"{one.node} ({one.service})")
     for subject, nodes in ignoring.items():
-        yield Finding("older-agent", subject, f"the older agent on {some_names(nodes)} ignores it", "upgrade the agent")
+        yield config_finding(
+            "older-agent", subject, f"the older agent on {some_names(nodes)} ignores it", "upgrade the agent"
+        )

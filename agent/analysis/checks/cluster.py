@@ -3,15 +3,14 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
-from agent.cli.observability.signals_view import Traffic
+from agent.analysis.checks.finding import Finding, Level, config_finding
+from agent.analysis.traffic_metrics import Traffic
 from agent.parsing.error_texts import Cause, cause_of, name_in
 from mesh.names import fold
-
-Level = Literal["well", "warning", "failure", "unknown"]
 
 FILES_FEW: Final = 8192  # each connection uses a file descriptor, and a sidecar has thousands
 DISK_SHARE_LOW, DISK_SHARE_LAST = 0.1, 0.02
@@ -45,19 +44,6 @@ _PROXY_FIXES: Final = {
         "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
     ),
 }
-
-
-class Finding(NamedTuple):
-    """The result of one check of `mesh check`.
-
-    The field `level` is the severity, where the value "well" means OK. The field `mend` holds the suggested fix.
-    """
-
-    group: str
-    name: str
-    level: Level
-    text: str
-    mend: str = ""
 
 
 class Own(msgspec.Struct, rename="pascal", frozen=True):
@@ -201,6 +187,15 @@ class Proxies(msgspec.Struct, rename="pascal", frozen=True):
 
     problems: tuple[Problem, ...]
     envoys: tuple[Envoy, ...] = ()
+
+
+class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
+    """One row of /v1/resources/analysis."""
+
+    code: str
+    subject: str
+    text: str
+    advice: str
 
 
 def of_agent(own: Own) -> Iterator[Finding]:
@@ -402,6 +397,14 @@ def of_calls(own: Own) -> Finding:
         return Finding("access", "services", "well", "calls between services are denied by default")
     text = "calls between services are allowed unless an intention denies them"
     return Finding("access", "services", "warning", text, 'set default_intention_policy = "deny" on the servers')
+
+
+def of_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
+    """Report every problem that `mesh analyze` finds."""
+    found = [config_finding(one.code, one.subject, one.text, one.advice) for one in rows]
+    yield from found
+    if not any(one.group == "access" for one in found):
+        yield Finding("access", "policies", "well", "no problem found")
 
 
 def of_roots(answer: Roots, now: datetime) -> Finding:

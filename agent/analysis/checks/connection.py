@@ -5,7 +5,8 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.diagnosis.findings import Finding, Member, Own, of_leader, some_names
+from agent.analysis.checks.cluster import Member, Own, of_leader, some_names
+from agent.analysis.checks.finding import Finding
 from agent.gossip.servers import CLUSTER_TAG, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
 from agent.parsing.error_texts import Cause, cause_of
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from agent.analysis.checks.finding import Finding, config_finding
 from agent.analysis.located import Located
 from agent.sidecars.remote_reads import PEER_SERVICES
 from agent.state.backend import Backend
@@ -14,10 +15,8 @@ from mesh.names import fold
 from mesh.traffic.chain import Chain, imported_services
 from mesh.traffic.external_hosts import shown
 
-Problem = tuple[str, str, str, str]  # the code, subject, text and advice of a finding
 
-
-async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions: Iterable[Intention]) -> list[Problem]:
+async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions: Iterable[Intention]) -> list[Finding]:
     """Check the remote targets of the chains, and the intentions for the callers of peers."""
     labels = dict.fromkeys((shown(chain.service), label) for chain in chains for label in imported_services(chain))
     # A replicated intention may be meant for a peer of the primary.
@@ -33,14 +32,15 @@ async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions:
         known = {fold(remote_label(one.name, one.origin)) for one in imports.value}
         of_peers = (label for _service, label in labels if split_label(label)[1] in trusted)
         unexported = set() if imports.meta.is_less else {label for label in of_peers if fold(label) not in known}
-    found: list[Problem] = []
+    found: list[Finding] = []
     for service, label in labels:
         name, origin = split_label(label)
         if origin not in clusters:
             found.append(_unknown(service, origin, f"{label} has no endpoints"))
         elif label in unexported:
             text = f"the {origin} does not export {name}, so {label} has no endpoints"
-            found.append(("not-imported", service, text, "export the service in the peer, or correct its name"))
+            advice = "export the service in the peer, or correct its name"
+            found.append(config_finding("not-imported", service, text, advice))
     for rule in rules:
         origin, subject = Origin(peer=split_source(rule.source)[0]), f"{rule.source} => {rule.destination}"
         if origin not in clusters:
@@ -52,10 +52,11 @@ async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions:
         ):
             text = f"{rule.destination} is not exported to the {origin}, so its sidecars reject the peer's callers"
             advice = f"mesh services export -name {rule.destination} -consumer-peers {origin.peer}"
-            found.append(("not-exported", subject, text, advice))
+            found.append(config_finding("not-exported", subject, text, advice))
     return found
 
 
-def _unknown(subject: str, origin: Origin, effect: str) -> Problem:
+def _unknown(subject: str, origin: Origin, effect: str) -> Finding:
     command = "mesh peering list" if origin.peer else "mesh members -wan"
-    return "unknown-cluster", subject, f"the {origin} is unknown, so {effect}", f"compare the name with `{command}`"
+    text = f"the {origin} is unknown, so {effect}"
+    return config_finding("unknown-cluster", subject, text, f"compare the name with `{command}`")

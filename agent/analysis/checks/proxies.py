@@ -5,7 +5,8 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.diagnosis.findings import Finding, Level, some_names
+from agent.analysis.checks.cluster import some_names
+from agent.analysis.checks.finding import Finding, Level
 from mesh.model.duration import format_duration
 
 LASTING_S: Final = 60.0  # a restart or a reconnect takes less

@@ -1,0 +1,63 @@
+"""The result of a check."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal, NamedTuple
+
+Level = Literal["well", "warning", "failure", "unknown"]
+
+NAMES_MAX = 5  # in one finding about the configuration
+
+# The group and level of a configuration problem, by its code. Any other code, also that of a later release, is a
+# warning in the group `configuration`.
+_KINDS: Final[Mapping[str, tuple[str, Level]]] = {
+    "gateway-status": ("gateways", "failure"),
+    "replication-conflict": ("services", "failure"),
+    "not-checked": ("access", "unknown"),
+    **dict.fromkeys(("invalid-resource", "needs-http", "older-agent", "egress-denied"), ("access", "failure")),
+    **dict.fromkeys(
+        (
+            "changed-meaning", "dry-run-enforced", "egress-unauthenticated", "jwt-skipped", "namespace-ignored",
+            "no-intention", "no-request-authentication", "no-rules", "no-workload", "not-exported", "older-caller",
+            "outdated-resource", "protocol-assumed", "shared-name", "unknown-principal",
+        ),
+        ("access", "warning"),
+    ),
+}  # fmt: skip
+
+
+class Finding(NamedTuple):
+    """The result of one check.
+
+    `name` is the check, or the service or resource that has the problem. The `level` "well" means OK, and `mend` is the
+    suggested fix. Only a configuration problem has a `code`, which is the same in every release.
+    """
+
+    group: str
+    name: str
+    level: Level
+    text: str
+    mend: str = ""
+    code: str = ""
+
+    @property
+    def subject(self) -> str:
+        """The `name`, as the API calls it."""
+        return self.name
+
+    @property
+    def advice(self) -> str:
+        """The suggested fix, as the API calls it."""
+        return self.mend
+
+
+def config_finding(code: str, subject: str, text: str, advice: str) -> Finding:
+    """Return the finding for a configuration problem of a service or resource."""
+    group, level = _KINDS.get(code, ("configuration", "warning"))
+    return Finding(group, subject, level, text, advice, code)
+
+
+def some_names(names: Iterable[str], separator: str = ", ") -> str:
+    """Return the first few names in order, and the number of the others."""
+    ordered = sorted(names)
+    more = len(ordered) - NAMES_MAX
+    return separator.join(ordered[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

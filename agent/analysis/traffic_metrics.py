@@ -1,0 +1,81 @@
+"""Observed traffic as the API reports it, and the thresholds from which its failures are a problem."""
+
+from typing import Literal, NamedTuple
+
+import msgspec
+
+Level = Literal["", "warning", "failing", "faint"]
+
+# A row is coloured when its error rate reaches one of these shares and it has at least FAILURES_MIN failures.
+WARNING_SHARE = 0.01
+FAILING_SHARE = 0.05
+FAILURES_MIN = 5
+
+
+class Signals(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """The traffic metrics of an edge or a service in /v1/mesh/traffic."""
+
+    protocol: str = ""
+    rate: float = 0.0
+    requests: int = 0
+    failed: int = 0
+    overflowed: int = 0
+    not_http: int = 0
+    client_errors: int = 0
+    denied: int = 0
+    failed_at_least: float = 0.0
+    p50_ms: float | None = None
+    p99_ms: float | None = None
+    atmost: bool = False
+    last_at: str | None = None
+
+    @property
+    def level(self) -> Level:
+        """The severity that selects the display colour, derived from the error rate and from denied requests."""
+        share = self.failed / self.requests if self.requests else 0.0
+        if self.failed >= FAILURES_MIN and share >= WARNING_SHARE:
+            return "failing" if share >= FAILING_SHARE else "warning"
+        return "warning" if self.denied else "" if self.requests else "faint"
+
+
+class EdgeRow(Signals, frozen=True, kw_only=True):
+    """One caller's requests to one service."""
+
+    source: str
+    destination: str
+
+
+class ServiceRow(Signals, frozen=True, kw_only=True):
+    """The metrics of one service, summed over its callers."""
+
+    name: str
+
+
+class Silent(msgspec.Struct, rename="pascal", frozen=True):
+    """A service instance whose sidecar cannot connect to the local application."""
+
+    service: str
+    node: str
+    address: str
+
+    def __str__(self) -> str:
+        return f"nothing listens at {self.address} on {self.node}, where the sidecar forwards requests"
+
+
+class Traffic(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/mesh/traffic."""
+
+    window_s: int
+    missing: tuple[str, ...]
+    edges: tuple[EdgeRow, ...]
+    services: tuple[ServiceRow, ...]
+    silent: tuple[Silent, ...] = ()  # older agents omit this field
+
+
+class FailingHop(NamedTuple):
+    """A failed hop on the path to or from `service`, which is a label such as `api@dc2`."""
+
+    service: str
+    hop: str
+    text: str
+    fix: str

@@ -1,0 +1,44 @@
+"""`mesh check` reports every finding of `mesh analyze`, with the level that the manual gives."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from agent.analysis.checks.cluster import Analyzed, of_policies
+from agent.analysis.checks.finding import Finding, config_finding
+from agent.cli.diagnosis.check import ranked
+
+MANUAL = (Path(__file__).parents[3] / "docs/reference/resources.md").read_text()
+LEVELS = dict(re.findall(r"^\| `([a-z-]+)` \|.*\| (warning|failure|unknown) \|$", MANUAL, re.MULTILINE))
+
+
+def reported(code):
+    return [one for one in ranked(of_policies([Analyzed(code, "api", "text", "fix")])) if one.level != "well"]
+
+
+def test_every_documented_code_is_reported_with_its_level():
+    assert len(LEVELS) > 30
+    assert {code: one.level for code in LEVELS for one in reported(code)} == LEVELS
+
+
+def test_a_code_of_a_later_release_is_a_warning():
+    assert reported("later") == [Finding("configuration", "api", "warning", "text", "fix", "later")]
+
+
+def test_configuration_warnings_follow_those_about_live_traffic():
+    denied, unused = Finding("services", "api", "warning", "denied"), config_finding("no-effect", "api", "", "")
+    assert ranked([unused, denied]) == [denied, unused]
+
+
+@pytest.mark.parametrize(("code", "is_ok"), [("no-effect", True), ("no-workload", False)])
+def test_policies_are_ok_unless_a_finding_is_about_access(code, is_ok):
+    found = of_policies([Analyzed(code, "api", "", "")])
+    assert any((one.name, one.level) == ("policies", "well") for one in found) == is_ok
+
+
+def test_the_released_constructor_of_an_analysis_finding_still_works():
+    from agent.analysis.findings import Finding as Released
+
+    found = Released(code="needs-http", subject="api", text="text", advice="fix")
+    assert (found.code, found.subject, found.advice, found.level) == ("needs-http", "api", "fix", "failure")
