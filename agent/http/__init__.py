@@ -1,1 +1,4 @@
-"""The HTTP server of the API: connection handling, request parsing and admission, and response writing."""
+"""The HTTP server of the API: connection handling, request parsing and admission, and response writing.
+
+`api_client` is the client of that API.
+"""

@@ -2,7 +2,7 @@
 
 import trio
 
-from agent.kubernetes.agent_client import AgentClient
+from agent.http.api_client import AgentClient
 from agent.kubernetes.backends import Backends
 from agent.kubernetes.client import KubeClient
 from agent.kubernetes.events import Events

@@ -3,7 +3,7 @@
 import httpx
 import trio
 
-from agent.checks.types.result import why
+from agent.net.reasons import why
 
 
 def failure_reason(error: Exception) -> str:

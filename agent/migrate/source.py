@@ -10,7 +10,8 @@ from urllib.parse import quote
 
 import httpx
 
-from agent.migrate.cluster import ApiError, Cluster, Params
+from agent.http.api_client import ApiError, Params
+from agent.migrate.cluster import Cluster
 from mesh.acl.secrets import HIDDEN
 from mesh.errors import Code, PermissionDenied, ProtocolError
 from mesh.migrate.consul import objects

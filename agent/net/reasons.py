@@ -4,6 +4,8 @@ import os
 import socket
 import ssl
 
+from mesh.errors import MeshError
+
 
 def reason_of(error: BaseException) -> str:
     """Return the operating system's error message, unwrapped from any chained or grouped exceptions."""
@@ -16,3 +18,15 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno)
     return str(error) or type(error).__name__
+
+
+def why(error: BaseException) -> str:
+    """Return a short reason for an error, unwrapping Trio's exceptions to the underlying OS or TLS error."""
+    cause: BaseException | None = None if isinstance(error, MeshError) else error
+    while cause is not None:
+        if isinstance(cause, ssl.SSLError) or (
+            isinstance(cause, OSError) and (cause.errno or isinstance(cause.__cause__, BaseExceptionGroup))
+        ):
+            return reason_of(cause)
+        cause = cause.__cause__ or cause.__context__
+    return str(error) or "the connection was closed"

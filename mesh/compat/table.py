@@ -222,6 +222,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.follow": "agent.state.follow",
     "agent.garbage": "agent.system.garbage",
     "agent.json_fields": "mesh.compat.json_fields",
+    "agent.kubernetes.agent_client": "agent.http.api_client",
     "agent.leadership": "agent.raft.leadership",
     "agent.leaf_files": "agent.ca.leaf_files",
     "agent.leaves": "agent.ca.leaves",
@@ -290,6 +291,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "analyse": "agent.analysis.checks.traffic_config:analyse",
         "some_names": "agent.analysis.checks.finding:some_names",
     },
+    "agent.migrate.cluster": {"ApiError": "agent.http.api_client:ApiError"},
     "agent.migrate.source": {"CONNECT_DISABLED": "agent.parsing.error_texts:CONNECT_DISABLED"},
     "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
     "agent.analysis.explanation": {
@@ -323,6 +325,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "FIRST_RUN_S_MAX": "agent.checks.runner:FIRST_RUN_S_MAX",
         "expired_output": "agent.checks.runner:expired_output",
     },
+    "agent.checks.types.result": {"why": "agent.net.reasons:why"},
     "agent.cli.common.output": {"counted": "mesh.errors:counted"},
     "agent.cli.diagnosis.check": {"T": "mesh.wire:T"},
     "agent.cli.observability.signals_view": {

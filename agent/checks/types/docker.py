@@ -10,8 +10,9 @@ import trio
 from agent.checks.types.commands import exit_status
 from agent.checks.types.connections import Connector
 from agent.checks.types.http_exchange import exchange
-from agent.checks.types.result import CheckResult, Tail, why
+from agent.checks.types.result import CheckResult, Tail
 from agent.net.addresses import split_address
+from agent.net.reasons import why
 from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead
 from mesh.model.check import CheckDefinition

@@ -11,8 +11,9 @@ import trio
 
 from agent.checks.types.connections import Connector
 from agent.checks.types.http_exchange import exchange
-from agent.checks.types.result import CheckResult, Tail, why
+from agent.checks.types.result import CheckResult, Tail
 from agent.net.addresses import Address
+from agent.net.reasons import why
 from mesh.errors import ProtocolError
 from mesh.http.fields import HOP_BY_HOP, Headers
 from mesh.http.head import RequestHead

@@ -5,9 +5,10 @@ import ssl
 import trio
 
 from agent.checks.types.connections import Connector
-from agent.checks.types.result import CheckResult, why
+from agent.checks.types.result import CheckResult
 from agent.checks.types.sockets import address_of
 from agent.net.addresses import join_address
+from agent.net.reasons import why
 from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http2.frames import ACK, GOAWAY, PING, frame_head

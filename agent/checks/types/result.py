@@ -1,11 +1,7 @@
 """Check results and the truncation of their output."""
 
-import ssl
-
 import msgspec
 
-from agent.net.reasons import reason_of
-from mesh.errors import MeshError
 from mesh.model.check import CheckStatus
 
 
@@ -38,15 +34,3 @@ class Tail:
         if self.total_bytes <= self._bytes_max:
             return self.text
         return f"Captured {self._bytes_max} of {self.total_bytes} bytes\n...\n{self.text}"
-
-
-def why(error: BaseException) -> str:
-    """Return a short reason for an error, unwrapping Trio's exceptions to the underlying OS or TLS error."""
-    cause: BaseException | None = None if isinstance(error, MeshError) else error
-    while cause is not None:
-        if isinstance(cause, ssl.SSLError) or (
-            isinstance(cause, OSError) and (cause.errno or isinstance(cause.__cause__, BaseExceptionGroup))
-        ):
-            return reason_of(cause)
-        cause = cause.__cause__ or cause.__context__
-    return str(error) or "the connection was closed"

@@ -5,9 +5,9 @@ import ssl
 import trio
 
 from agent.checks.types.connections import Connector
-from agent.checks.types.result import CheckResult, why
+from agent.checks.types.result import CheckResult
 from agent.net.addresses import Address, split_address
-from agent.net.reasons import reason_of
+from agent.net.reasons import reason_of, why
 from mesh.model.check import CheckDefinition
 
 UDP_SILENCE_S = 2.0  # default wait; an ICMP "port unreachable" arrives within a round trip

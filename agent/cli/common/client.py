@@ -16,10 +16,10 @@ import httpx
 
 from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.signals import ended_by_reader
-from agent.parsing.error_texts import code_of_response, code_of_text, position_of_response
+from agent.http.api_client import TOKEN_HEADER, ApiError, Client, Params, is_filtered
 from agent.parsing.saved_text import saved_text
 from agent.system.imports import hidden_modules
-from mesh.errors import Code, CodedError, Position
+from mesh.errors import Code, CodedError, Unreachable
 
 _CONNECT_TIMEOUT_S = 5.0
 # A write may wait for an election (7 s at the server) and `join` for several unreachable addresses.
@@ -75,7 +75,6 @@ _HINTS: Mapping[str, str] = {
 }
 
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
-Params = Mapping[str, str | int | Sequence[str]]
 
 
 def segment(text: str) -> str:
@@ -87,15 +86,8 @@ class CallFailed(CodedError):
     """A failed API request. The message gives the cause and the next step."""
 
 
-class ErrorResponse(CallFailed):
-    """An API request that got an error status. `body` is the response's text."""
-
-    def __init__(
-        self, message: str, status: int, body: str, *, code: str = "", position: Position | None = None
-    ) -> None:
-        super().__init__(message, code=code or code_of_text(body), position=position)
-        self.status = status
-        self.body = body
+class ErrorResponse(CallFailed, ApiError):
+    """An API request that got an error status."""
 
 
 class Api:
@@ -104,7 +96,7 @@ class Api:
     def __init__(self, http: httpx.Client, shown: str, defaults: dict[str, str], *, failure_status: int = 1) -> None:
         self._http = http
         self._shown = shown
-        self._defaults = defaults
+        self._client = Client(http, defaults)
         self._failure_status = failure_status
 
     @property
@@ -120,7 +112,7 @@ class Api:
 
     def use_token(self, secret: str) -> None:
         """Send this ACL token with all further requests."""
-        self._http.headers["X-Consul-Token"] = secret
+        self._http.headers[TOKEN_HEADER] = secret
 
     def get(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response."""
@@ -180,29 +172,21 @@ class Api:
         accept: Sequence[int] = (),
     ) -> httpx.Response:
         """Send a request and return the raw response. Raise CallFailed if the status is neither 2xx nor in `accept`."""
-        query: dict[str, str | int | Sequence[str]] = {**self._defaults, **(params or {})}
-        content = body if isinstance(body, bytes) else None
         try:
-            response = self._http.request(
-                method, path, params=query, content=content, json=body if content is None else None
-            )
-        except httpx.ConnectError as error:
-            raise self._unreachable(error) from error
-        except httpx.TimeoutException as error:
-            text = f"{method} {path} timed out; check whether the agent at {self._shown} is overloaded or stopped"
-            raise CallFailed(text) from error
-        except httpx.HTTPError as error:
+            return self._client.call(method, path, body, params, accept=accept)
+        except ApiError as error:
+            raise self._refused(error, path) from None
+        except Unreachable as error:
             text = f"{method} {path} at {self._shown} failed: {_reason(error)}. Is that the port of its HTTP API?"
-            raise CallFailed(text) from error
-        if response.is_success or response.status_code in accept:
-            return response
-        raise self._refused(response, path)
+            if isinstance(error.__cause__, httpx.TimeoutException):
+                text = f"{method} {path} timed out; check whether the agent at {self._shown} is overloaded or stopped"
+            raise self._unreachable(error, text) from error
 
     def _tell_hidden(self, response: httpx.Response) -> None:
         """Print a note to stderr if the response is empty and ACL filtering may be the reason."""
         if response.content.strip() not in (b"", b"[]", b"{}"):
             return
-        if "X-Consul-Token" in self._http.headers:
+        if TOKEN_HEADER in self._http.headers:
             is_cut = is_filtered(response)
         else:
             try:
@@ -212,7 +196,10 @@ class Api:
         if is_cut:
             click.echo(f"Note: results may be filtered by ACLs{_TOKEN_HINT}", err=True)
 
-    def _unreachable(self, error: httpx.ConnectError) -> CallFailed:
+    def _unreachable(self, error: Unreachable, text: str) -> CallFailed:
+        """Return the error for a failed connection attempt, or one with `text` for a later failure."""
+        if not isinstance(error.__cause__, httpx.ConnectError):
+            return CallFailed(text)
         if isinstance(_cause(error), ssl.SSLError):
             text = (
                 f"TLS handshake with the agent at {self._shown} failed: {_reason(error)}. Check the HTTPS port "
@@ -224,23 +211,19 @@ class Api:
             "-dev`, or set its address with -http-addr or MESH_HTTP_ADDR."
         )
 
-    def _refused(self, response: httpx.Response, path: str) -> CallFailed:
-        body = response.text.strip()
-        answer, code = body or path, code_of_response(response)
+    def _refused(self, error: ApiError, path: str) -> CallFailed:
+        answer, code = error.body or path, error.code
         hint = _HINTS.get(code, "")
         if path.startswith("/v1/agent/") and code in (Code.NO_SERVERS, Code.ACL_MODE_UNKNOWN):
             hint = _NO_SERVER_HINT
-        elif code == Code.PERMISSION_DENIED and path in (
-            "/v1/acl/login",
-            "/v1/acl/logout",
-        ):  # neither takes a permission
+        elif code == Code.PERMISSION_DENIED and path in ("/v1/acl/login", "/v1/acl/logout"):  # they need no permission
             hint = _LOGIN_HINT if path == "/v1/acl/login" else ".\nDelete other tokens with `mesh acl token delete`."
         if answer.endswith("?"):
             hint = hint.removeprefix(".")
         elif hint:
             answer = answer.removesuffix(".")
-        text = f"the agent at {self._shown} answered {response.status_code}: {answer}{hint}"
-        return ErrorResponse(text, response.status_code, body, code=code, position=position_of_response(response))
+        text = f"the agent at {self._shown} answered {error.status}: {answer}{hint}"
+        return ErrorResponse(text, error.status, error.body, code, error.position)
 
     def lines(self, path: str, params: Params | None = None, *, endless: bool = False) -> Iterator[str]:
         """Send a GET request and yield the non-empty lines of the response as they arrive.
@@ -260,18 +243,15 @@ class Api:
 
         Raise CallFailed if the request fails. `timeout_s` is the read timeout, which does not apply if `endless`.
         """
-        query: dict[str, str | int | Sequence[str]] = {**self._defaults, **(params or {})}
         timeout = httpx.Timeout(None if endless else timeout_s, connect=_CONNECT_TIMEOUT_S)
         try:
-            with self._http.stream("GET", path, params=query, timeout=timeout) as response:
-                if not response.is_success:
-                    response.read()
-                    raise self._refused(response, path)
+            with self._client.stream("GET", path, None, params, timeout=timeout) as response:
                 yield from filter(None, response.iter_lines())
-        except httpx.ConnectError as error:
-            raise self._unreachable(error) from error
-        except httpx.HTTPError as error:
-            raise CallFailed(f"the connection to the agent at {self._shown} ended: {_reason(error)}") from error
+        except ApiError as error:
+            raise self._refused(error, path) from None
+        except Unreachable as error:
+            text = f"the connection to the agent at {self._shown} ended: {_reason(error)}"
+            raise self._unreachable(error, text) from error
 
     def fail(self, message: str) -> NoReturn:
         """Print the message to stderr and exit with `failure_status`."""
@@ -298,14 +278,6 @@ def print_warnings(response: httpx.Response, printed: Sequence[str] = ()) -> Non
 def notices_in(warnings: str) -> list[str]:
     """Return the agent's notices in the joined `Warning` headers. A proxy may have added warnings of its own."""
     return [re.sub(r"\\(.)", r"\1", text) for text in re.findall(r'299 - "((?:[^"\\]|\\.)*)"', warnings)]
-
-
-def is_filtered(response: httpx.Response) -> bool:
-    """Return True if the X-Consul-Results-Filtered-By-ACLs header reports that ACLs removed results.
-
-    Agents send this header only in response to requests that carry an ACL token.
-    """
-    return bool(response.headers.get("X-Consul-Results-Filtered-By-ACLs") == "true")
 
 
 def _cause(error: Exception) -> BaseException:
@@ -365,7 +337,7 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> h
             base_url=base_url,
             transport=httpx.HTTPTransport(uds=rest, verify=verify) if scheme == "unix" else None,
             verify=verify,
-            headers={"X-Consul-Token": token} if token else {},
+            headers={TOKEN_HEADER: token} if token else {},
             auth=(name, password) if name else None,
             event_hooks={"request": [partial(_expect_name, server_name)] if server_name else []},
             timeout=httpx.Timeout(answer_timeout_s, connect=_CONNECT_TIMEOUT_S),

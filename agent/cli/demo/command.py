@@ -13,10 +13,11 @@ import uuid
 from base64 import b64encode
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import DEVNULL, STDOUT
+from typing import Any
 
 import click
 import httpx
@@ -28,8 +29,10 @@ from rich.table import Table
 from agent.cli.common.flags import GoCommand
 from agent.cli.demo.logs import telling_lines
 from agent.cli.security.agent_tls import TLS, uncertified
+from agent.http.api_client import AgentClient, AgentError, open_agent_client
 from agent.net.unix_peers import peer_of
 from agent.system import program
+from mesh.errors import Unreachable
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 
 _SERVERS = ("server-1", "server-2", "server-3")
@@ -150,7 +153,8 @@ class Demo:
         self._apps: dict[str, trio.Process] = {}
         self._token = str(uuid.uuid4())  # the initial management token
         self._gossip_key = b64encode(secrets.token_bytes(32)).decode()
-        self._http = httpx.AsyncClient(timeout=10.0, trust_env=False, headers={"X-Consul-Token": self._token})
+        self._clients: dict[str, AgentClient] = {}
+        self._open_clients = AsyncExitStack()
         self._visitor = httpx.AsyncClient(timeout=10.0, trust_env=False)
         self._web_port = self._ports.take()
         self._gateway_port = self._ports.take()
@@ -172,7 +176,7 @@ class Demo:
         await self._show_members(leader)
         await self._let_look()
         await self._wait("every agent to have a certificate", self._is_certified)
-        await self._put("server-1", TLS, body={"Required": True})
+        await self._write("server-1", TLS, body={"Required": True})
         self._note("agents need a certificate, and their callers need an ACL token")
         refused = await self._visitor.put(self._agents["client-2"].address + "/v1/kv/demo/closed")
         self._note(f"write without a token: client-2 returned {refused.status_code}")
@@ -192,8 +196,8 @@ class Demo:
         await self._show_failover(leader)
 
     async def _let_look(self) -> None:
-        await self._put("server-1", "/v1/acl/policy", body={"Name": "look", "Rules": _LOOKING})
-        await self._put("server-1", f"/v1/acl/token/{ANONYMOUS_ACCESSOR}", body={"Policies": [{"Name": "look"}]})
+        await self._write("server-1", "/v1/acl/policy", body={"Name": "look", "Rules": _LOOKING})
+        await self._write("server-1", f"/v1/acl/token/{ANONYMOUS_ACCESSOR}", body={"Policies": [{"Name": "look"}]})
 
     async def _start_services(self) -> None:
         upstream_port = self._ports.take()
@@ -207,7 +211,7 @@ class Demo:
         # With protocol http, a denied request gets a 403 instead of a closed connection.
         for name in ("web", "api"):
             entry = {"Kind": "service-defaults", "Name": name, "Protocol": "http"}
-            await self._put("client-1", "/v1/config", body=entry)
+            await self._write("client-1", "/v1/config", body=entry)
 
     async def _start_gateway(self) -> None:
         listener = {"Name": "http", "Port": self._gateway_port, "Protocol": "http"}
@@ -216,7 +220,7 @@ class Demo:
             {"Kind": "api-gateway", "Name": "edge", "Listeners": [listener]},
             {"Kind": "http-route", "Name": "web", **route},
         ):
-            await self._put("client-2", "/v1/config", body=entry)
+            await self._write("client-2", "/v1/config", body=entry)
         await self._register("client-2", {"kind": "api-gateway", "name": "edge", "address": "127.0.0.1"})
 
     @property
@@ -227,13 +231,13 @@ class Demo:
         self._say("Denying web → api with an intention")
         params = {"source": "web", "destination": "api"}
         path = "/v1/connect/intentions/exact"
-        await self._put("server-1", path, params, {"SourceType": "consul", "Action": "deny"})
+        await self._write("server-1", path, params, {"SourceType": "consul", "Action": "deny"})
         start = trio.current_time()
         await self._wait("the intention to deny requests", self._web_refused)
         status, text = await self._ask_web()
         self._note(f"denied after {_milliseconds(start)}: api's sidecar returned {status} {text!r}")
         self._say("Removing the intention")
-        await self._http.delete(self._agents["server-1"].address + path, params=params)
+        await self._write("server-1", path, params, method="DELETE")
         start = trio.current_time()
         await self._wait("web to reach api again", self._web_works)
         self._note(f"allowed again after {_milliseconds(start)}")
@@ -296,6 +300,8 @@ class Demo:
         path = self._folder / f"{agent.name}.json"
         path.write_text(json.dumps(config, indent=2))
         agent.process = await self._spawn(agent.name, "agent", "agent", "-config-file", str(path))
+        client = open_agent_client(agent.address, self._token)
+        self._clients[agent.name] = await self._open_clients.enter_async_context(client)
 
     async def _start_app(self, name: str, port: int, *upstream: str) -> None:
         self._apps[name] = await self._spawn(name, "agent.cli.demo.app", name, str(port), *upstream)
@@ -312,14 +318,15 @@ class Demo:
             )
 
     async def _register(self, client: str, definition: dict[str, object]) -> None:
-        await self._put(client, "/v1/agent/service/register", body=definition)
+        await self._write(client, "/v1/agent/service/register", body=definition)
 
-    async def _put(
-        self, agent: str, path: str, params: Mapping[str, str] | None = None, body: Mapping[str, object] | None = None
+    async def _write(
+        self, agent: str, path: str, params: Mapping[str, str] | None = None, body: object = None, method: str = "PUT"
     ) -> None:
-        response = await self._http.put(self._agents[agent].address + path, params=params, json=body)
-        if response.status_code != 200:
-            raise DemoFailed(f"PUT {path} at {agent} returned {response.status_code}: {response.text}")
+        try:
+            await self._clients[agent].call(method, path, body, params)
+        except (AgentError, Unreachable) as error:
+            raise DemoFailed(f"a write at {agent} failed: {error}") from error
 
     async def _ask_web(self) -> tuple[int, str]:
         response = await self._visitor.get(self._url)
@@ -370,11 +377,10 @@ class Demo:
 
         async def elected() -> bool:
             nonlocal found
-            agents = [self._agents[name] for name in sorted(candidates)]
-            for agent in agents:
-                state = (await self._http.get(agent.address + "/v1/agent/self")).json()
+            for name in sorted(candidates):
+                state = await self._clients[name].get("/v1/agent/self", dict[str, Any])
                 if state["Stats"]["raft"].get("state") == "Leader":
-                    found = agent.name
+                    found = name
                     return True
             return False
 
@@ -382,22 +388,21 @@ class Demo:
         return found
 
     async def _can_write(self, agent: str) -> bool:
-        response = await self._http.put(self._agents[agent].address + "/v1/kv/demo/leader", content=agent.encode())
-        return response.status_code == 200
+        return bool(await self._clients[agent].call("PUT", "/v1/kv/demo/leader", agent.encode()))
 
     async def _all_alive(self) -> bool:
-        found = (await self._http.get(self._agents["client-1"].address + "/v1/agent/members")).json()
+        found = await self._clients["client-1"].get("/v1/agent/members", list[Any])
         return len([member for member in found if member["Status"] == 1]) == len(self._agents)
 
     async def _is_certified(self) -> bool:
-        return not uncertified((await self._http.get(self._agents["server-1"].address + TLS)).json())
+        return not uncertified(await self._clients["server-1"].get(TLS, dict[str, Any]))
 
     async def _both_healthy(self) -> bool:
-        response = await self._http.get(self._agents["client-1"].address + "/v1/health/connect/api?passing")
-        return len(response.json()) == len(_CLIENTS)
+        healthy = await self._clients["client-1"].get("/v1/health/connect/api", list[Any], {"passing": ""})
+        return len(healthy) == len(_CLIENTS)
 
     async def _show_members(self, leader: str) -> None:
-        found = (await self._http.get(self._agents["client-1"].address + "/v1/agent/members")).json()
+        found = await self._clients["client-1"].get("/v1/agent/members", list[Any])
         table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 3, 0, 2))
         for heading in ("Member", "Gossip", "Type", "HTTP API", ""):
             table.add_column(heading)
@@ -420,7 +425,7 @@ class Demo:
                 try:
                     if await condition():
                         return
-                except (httpx.HTTPError, KeyError, ValueError) as error:
+                except (AgentError, Unreachable, httpx.HTTPError, KeyError, ValueError) as error:
                     last = repr(error)
                 await trio.sleep(_POLL_S)
         raise DemoFailed(f"timed out after {_READY_TIMEOUT_S:.0f} s waiting for {what}. {last}")
@@ -476,7 +481,7 @@ class Demo:
                     processes = [self._agents[name].process for name in names]
                     await self._stop([process for process in processes if process is not None])
                 self._end_workers()
-                await self._http.aclose()
+                await self._open_clients.aclose()
                 await self._visitor.aclose()
                 self._ports.close()
 

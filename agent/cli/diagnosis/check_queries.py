@@ -11,8 +11,9 @@ import msgspec
 from agent.analysis.checks.finding import Finding
 from agent.analysis.checks.traffic import Call
 from agent.analysis.traffic_metrics import FailingHop
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, is_filtered, segment
+from agent.cli.common.client import Api, CallFailed, ErrorResponse, segment
 from agent.cli.common.failing_hops import ask_failing_hop
+from agent.http.api_client import is_filtered
 from agent.parsing.error_texts import missing_permission
 from mesh.errors import OUTAGES, Code
 from mesh.names import fold

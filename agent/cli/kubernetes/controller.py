@@ -23,7 +23,7 @@ def controller(config_file: Path, kubeconfig: Path | None, http_addr: str, log_l
     import msgspec
     import trio
 
-    from agent.kubernetes.agent_client import open_agent_client
+    from agent.http.api_client import open_agent_client
     from agent.kubernetes.client import open_kube_client
     from agent.kubernetes.context import Context
     from agent.kubernetes.controller import run_controller

@@ -7,7 +7,7 @@ from typing import TypeVar, cast
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, is_filtered, segment
+from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, format_flag, namespaced_api_flags
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.local_writes import note_local_write
@@ -17,6 +17,7 @@ from agent.cli.service_mesh.explanation_view import print_call_explanation, prin
 from agent.cli.service_mesh.gateway_status import add_statuses, failed_reasons
 from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.resources import Reading, name_of, read_resources
+from agent.http.api_client import is_filtered
 from mesh.errors import ConfigError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import is_local

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
+from agent.http.api_client import AgentError
 from agent.http.request import ApiRequest, ApiResponse, Handler, Route, json_response, text_response
-from agent.kubernetes.agent_client import AgentError
 from agent.kubernetes.client import ApiError
 from agent.kubernetes.context import Context
 from agent.kubernetes.enrollment.authentication import Authenticator, Unauthenticated

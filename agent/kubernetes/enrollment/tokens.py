@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 import msgspec
 import trio
 
-from agent.kubernetes.agent_client import AgentError
+from agent.http.api_client import AgentError
 from agent.kubernetes.context import Context
 from agent.kubernetes.enrollment.workloads import Workloads, pod_id
 from agent.logs.repeats import RepeatedLog

@@ -19,10 +19,10 @@ import trio
 
 from agent.app import run_agent
 from agent.config import AgentConfig
+from agent.http.api_client import AgentClient, open_agent_client
 from agent.http.request import ApiRequest, ApiResponse, Route, text_response
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpLimits, HttpSettings
-from agent.kubernetes.agent_client import AgentClient, open_agent_client
 from agent.kubernetes.app_probes import serve_app_probes
 from agent.kubernetes.proxy.agent_files import admit, api_url, write_defaults
 from agent.kubernetes.proxy.controller_client import open_controller_client

@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from agent.kubernetes.agent_client import AgentClient, AgentError
+from agent.http.api_client import AgentClient, AgentError
 from agent.system.backoff import Backoff
 from mesh.errors import MeshError
 from mesh.kubernetes.registration import Instance, readiness_check_id

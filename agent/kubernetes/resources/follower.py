@@ -9,7 +9,7 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from agent.kubernetes.agent_client import AgentError
+from agent.http.api_client import AgentError
 from agent.kubernetes.context import Context
 from agent.kubernetes.informer import Pending
 from agent.kubernetes.resources.credentials import Credentials

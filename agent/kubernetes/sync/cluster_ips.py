@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 import trio
 
-from agent.kubernetes.agent_client import AgentClient, AgentError
+from agent.http.api_client import AgentClient, AgentError
 from agent.kubernetes.context import Context
 from agent.kubernetes.informer import Pending
 from agent.kubernetes.sync.passes import RESYNC_S, RETRY_S

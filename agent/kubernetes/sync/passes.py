@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from agent.kubernetes.agent_client import AgentError
+from agent.http.api_client import AgentError
 
 RESYNC_S: Final = 300.0  # between complete comparisons, which repair a manual change or a restored snapshot
 RETRY_S: Final = 2.0

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 import trio
 
-from agent.kubernetes.agent_client import AgentError
+from agent.http.api_client import AgentError
 from agent.kubernetes.context import Context
 from agent.kubernetes.informer import Informer, Pending
 from agent.kubernetes.sync.cluster_ips import ClusterIps

@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from agent.migrate.cluster import ApiError, Cluster
+from agent.http.api_client import ApiError
+from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.lock import Term
 from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.streams import Pass

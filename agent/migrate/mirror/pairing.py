@@ -5,7 +5,8 @@ from typing import Final
 
 import msgspec
 
-from agent.migrate.cluster import ApiError, Cluster
+from agent.http.api_client import ApiError
+from agent.migrate.cluster import Cluster
 from agent.migrate.defaults import consul_acl_default, mesh_acl_default
 from agent.migrate.source import Permissions, require_readable, require_same_permissions
 from mesh.errors import Code, Refused

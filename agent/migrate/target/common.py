@@ -5,7 +5,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.migrate.cluster import ApiError, Cluster, Params
+from agent.http.api_client import ERROR_CHARS_MAX, ApiError, Params
+from agent.migrate.cluster import Cluster
 from mesh.errors import OUTAGES
 from mesh.migrate.consul.items import Item, Outcome
 
@@ -65,5 +66,5 @@ def rejection(
     except ApiError as error:
         if not is_rejection(error):
             raise
-        return error.body or f"status {error.status}"
+        return error.body[:ERROR_CHARS_MAX] or f"status {error.status}"
     return "it changed in Mesh during the import" if response.content.strip() == b"false" else ""

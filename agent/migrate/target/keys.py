@@ -7,7 +7,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from agent.migrate.cluster import ApiError, Cluster
+from agent.http.api_client import ERROR_CHARS_MAX, ApiError
+from agent.migrate.cluster import Cluster
 from agent.migrate.target.common import Policy, batches, is_rejection, rejection
 from mesh.migrate.consul.items import Body, Item, Result
 from mesh.model.transaction import TRANSACTION_OPERATIONS_MAX
@@ -54,7 +55,7 @@ def _write_batch(mesh: Cluster, batch: list[Item], policy: Policy) -> Iterator[R
         if not is_rejection(error):
             raise
         if len(batch) == 1:
-            yield Result(batch[0].name, "rejected", error.body)
+            yield Result(batch[0].name, "rejected", error.body[:ERROR_CHARS_MAX])
         else:
             for item in batch:
                 yield from _write_batch(mesh, [item], policy)

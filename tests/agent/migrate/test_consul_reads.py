@@ -3,7 +3,8 @@
 import httpx
 import pytest
 
-from agent.migrate.cluster import ApiError, Cluster
+from agent.http.api_client import ApiError
+from agent.migrate.cluster import Cluster
 from agent.migrate.source import read_entries, read_index, read_items, require_readable, require_same_permissions
 from mesh.errors import PermissionDenied
 from mesh.model.acl import GLOBAL_MANAGEMENT

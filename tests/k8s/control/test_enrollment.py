@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from agent.kubernetes.agent_client import open_agent_client
+from agent.http.api_client import open_agent_client
 from agent.kubernetes.client import open_kube_client
 from agent.kubernetes.context import Context
 from agent.kubernetes.enrollment import nodes, tokens
