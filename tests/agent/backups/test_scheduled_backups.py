@@ -174,7 +174,8 @@ async def test_a_new_leaders_backup_restores_and_check_names_the_server_without_
         await leader.write(RestoreChunk("r", 0, piece), RestoreEnd("r", len(piece)))
         assert leader.cluster.store.kv.rows["kept"].value == b"value"
 
-        route = DiagnosticsApi(lambda token, call: first.backend.on_behalf(token).ask(call)).routes()[0]
+        routes = DiagnosticsApi(lambda token, call: first.backend.on_behalf(token).ask(call)).routes()
+        (route,) = (one for one in routes if one.pattern == "/v1/operator/backups")
         response = await route.handler(ApiRequest("GET", route.pattern, Params("")))
         servers = msgspec.json.decode(response.body, type=list[ServerBackups])
         well, warning = of_backups(servers, max(one.last_success for one in servers))

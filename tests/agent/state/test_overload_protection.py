@@ -34,7 +34,8 @@ def saturate(protection: OverloadProtection) -> None:
 
 
 def kv_reader(agent: Running, name: str) -> Callable[..., Awaitable[ApiResponse]]:
-    route = admitted(KvApi(agent.backend, "dc1").routes()[0], agent.cluster.overload, name, str)
+    (read,) = (one for one in KvApi(agent.backend, "dc1").routes() if one.method == "GET")
+    route = admitted(read, agent.cluster.overload, name, str)
 
     async def get(address: str, key: str, query: str = "") -> ApiResponse:
         request = ApiRequest("GET", f"/v1/kv/{key}", Params(query), captures={"key": key}, client_address=address)
@@ -65,7 +66,8 @@ async def test_a_poller_gets_429_at_any_agent_while_other_callers_and_the_agent_
             for _ in range(2):
                 assert len((await agent.backend.read(ListKv("big"), ReadOptions())).value) == 3
 
-        route = DiagnosticsApi(lambda token, call: client.backend.on_behalf(token).ask(call)).routes()[1]
+        routes = DiagnosticsApi(lambda token, call: client.backend.on_behalf(token).ask(call)).routes()
+        (route,) = (one for one in routes if one.pattern == "/v1/operator/overload")
         response = await route.handler(ApiRequest("GET", route.pattern, Params("")))
         texts = [one.text for one in of_overload(msgspec.json.decode(response.body, type=list[AgentOverload]))]
         assert len(texts) == 3
