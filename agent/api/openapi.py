@@ -30,6 +30,7 @@ from agent.http.request import (
     json_response,
 )
 from agent.system.version import CONSUL_API_VERSION
+from mesh.errors import CODE_HEADER, POSITION_HEADER, Code
 
 _TEXT: Schema = {"type": "string"}
 _NUMBER: Schema = {"type": "integer", "minimum": 0}
@@ -65,6 +66,8 @@ _HEADERS: Mapping[str, tuple[Schema, str]] = {
     "Warning": (_TEXT, 'A setting that has no effect or is only approximated, as `299 - "TEXT"`; one header for each'),
     "X-Cache": ({"enum": ["HIT", "MISS"]}, "With `cached`: whether the agent's cache had the result"),
     "Age": (_NUMBER, "With `cached`: seconds since a server last confirmed the result"),
+    CODE_HEADER: (_TEXT, f"The cause of the error: {', '.join(f'`{one}`' for one in Code)}, or a later release's code"),
+    POSITION_HEADER: (_TEXT, "The `LINE:COLUMN` in the request's body that the error is about"),
 }
 
 
@@ -237,6 +240,8 @@ def _response(answers: Sequence[Answer], headers: Sequence[str], schemas: Mappin
         response["content"] = {
             kind: {"schema": found[0] if len(found) == 1 else {"anyOf": found}} for kind, found in content.items()
         }
+    if status >= 400:
+        headers = (*headers, CODE_HEADER, POSITION_HEADER) if status == 400 else (*headers, CODE_HEADER)
     if headers:
         response["headers"] = {name: {"$ref": f"#/components/headers/{name}"} for name in headers}
     return response

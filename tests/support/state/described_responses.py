@@ -16,7 +16,6 @@ from mesh.errors import InvalidRequest
 
 # The server's own, on every answer.
 _COMMON_HEADERS = frozenset(("x-content-type-options", "x-consul-default-acl-policy", "x-consul-translate-addresses"))
-_ERROR_HEADERS = frozenset(("x-mesh-error-code", "x-mesh-error-position"))  # the server's own, on errors of any route
 
 
 def closed(schema: object) -> object:
@@ -61,7 +60,7 @@ class Description:
         assert response is not None, f"{where} is not described"
         if "$ref" in response:
             response = self._document["components"]["responses"][response["$ref"].rpartition("/")[2]]
-        known = {name.lower() for name in response.get("headers", ())} | (_ERROR_HEADERS if status >= 400 else set())
+        known = {name.lower() for name in response.get("headers", ())}
         unknown = {name for name in headers if name.startswith(("x-", "age"))} - known - _COMMON_HEADERS
         assert not unknown, f"{where} has headers that are not described: {unknown}"
         if body:
