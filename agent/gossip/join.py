@@ -1,9 +1,9 @@
 """Joining a gossip pool through the configured addresses and through the peers saved by the previous run."""
 
+import itertools
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import islice, repeat
 from pathlib import Path
 
 import trio
@@ -11,6 +11,7 @@ import trio
 from agent.config import AgentConfig
 from agent.gossip.driver import GossipDriver
 from agent.net.addresses import join_address, split_address
+from agent.system.backoff import backoff_s
 from agent.system.files import replace_file
 from mesh.errors import ConfigError, Unreachable
 from mesh.gossip.snapshot import Snapshot, decode_snapshot, encode_snapshot
@@ -33,12 +34,7 @@ def pauses(interval_s: float) -> Iterator[float]:
 
     The first delays are short because agents often start at the same time.
     """
-    pause_s = FIRST_PAUSE_S
-    while pause_s < interval_s:
-        yield pause_s
-        pause_s *= 2
-    while True:
-        yield interval_s
+    return (backoff_s(one, rng=None, first_s=FIRST_PAUSE_S, last_s=interval_s) for one in itertools.count(1))
 
 
 async def join_at_start(gossip: GossipDriver, addresses: Sequence[str], *, key: str = "start_join") -> None:
@@ -75,7 +71,7 @@ async def retry_join(
     if not addresses:
         return
     # With an attempt limit, `interval_s` determines the total time, so skip the short initial delays.
-    waits = repeat(interval_s) if attempts_max else pauses(interval_s)
+    waits = itertools.repeat(interval_s) if attempts_max else pauses(interval_s)
     for attempts, wait_s in enumerate(waits, start=1):
         try:
             count = await gossip.join(addresses)
@@ -172,7 +168,7 @@ class LastRun:
             if member.status == "alive" and (member.address, member.port) not in self._own
         )
         # With no live peers, keep the previous list as the best guess.
-        return Snapshot(dict(islice(peers, PEERS_MAX)) or self._known.peers, self._gossip.clocks())
+        return Snapshot(dict(itertools.islice(peers, PEERS_MAX)) or self._known.peers, self._gossip.clocks())
 
     def _write(self, snapshot: Snapshot) -> None:
         path = self._path

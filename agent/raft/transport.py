@@ -13,7 +13,7 @@ from agent.net.addresses import Address
 from agent.rpc.connection import RECONNECT_S_MIN, Distrusted, enable_keepalive, open_connection
 from agent.rpc.frames import Hello, Purpose, close_quietly, frame, message_frame, send_all
 from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, is_secured_alike
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from mesh.errors import Unreachable
 
 _LOG = logging.getLogger("mesh.raft")
@@ -101,14 +101,14 @@ class RaftTransport:
         return link
 
     async def _run_link(self, link: "_Link") -> None:
-        peer_id, failures = link.peer_id, 0
+        peer_id, backoff = link.peer_id, Backoff(RECONNECT_S_MIN, RECONNECT_S_MAX, self._rng)
         while True:
             await link.wait()
             address = self._resolve(peer_id)
             if address is not None:
                 try:
                     await self._keep_sending(address, link)
-                    failures = 0
+                    backoff.reset()
                 except* Distrusted as group:
                     self._repeats.warning(
                         "distrusted", "cannot send raft messages to %s: %s", peer_id, group.exceptions[0]
@@ -118,8 +118,7 @@ class RaftTransport:
                 except* Exception:
                     _LOG.exception("sending raft messages to %s failed; connecting again", peer_id)
             link.clear()  # queued messages are stale, and Raft retransmits what it still needs
-            failures += 1
-            await trio.sleep(backoff_s(failures, rng=self._rng, first_s=RECONNECT_S_MIN, last_s=RECONNECT_S_MAX))
+            await backoff.sleep()
 
     def is_encrypted(self) -> bool:
         """Return whether all open connections use TLS."""

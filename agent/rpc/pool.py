@@ -42,7 +42,7 @@ from agent.rpc.frames import (
     message_frame,
 )
 from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, is_secured_alike
-from agent.system.backoff import backoff_s
+from agent.system.backoff import Backoff
 from agent.system.capacity import waiting_calls_max
 from agent.system.gate import WAKE_UPS, GatedEvent
 from mesh.errors import InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknown, ProtocolError, Unreachable
@@ -295,7 +295,7 @@ class RpcPool:
             tls.subscribe(self._look_again)
         self._nursery: trio.Nursery | None = None
         self._connections: dict[_Slot, _ClientConnection] = {}
-        self._failures: dict[_Slot, tuple[int, float]] = {}  # consecutive failures, time of the next attempt
+        self._failures: dict[_Slot, tuple[Backoff, float]] = {}  # with the time of the next attempt
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Maintain the connections until cancelled."""
@@ -372,7 +372,7 @@ class RpcPool:
         address, _ = slot
         if self._nursery is None:
             raise Unreachable("the agent is stopping")
-        _, not_before = self._failures.get(slot, (0, 0.0))
+        _, not_before = self._failures.get(slot, (None, 0.0))
         if trio.current_time() < not_before:
             raise Unreachable(f"no RPC connection to {join_address(address)}: the last attempt just failed")
         connection = _ClientConnection(slot, self._dial(address), self._on_pong, is_server=self._is_server)
@@ -395,6 +395,5 @@ class RpcPool:
             if connected:
                 self._failures.pop(slot, None)
             elif not has_successor:
-                failures = self._failures.get(slot, (0, 0.0))[0] + 1
-                pause_s = backoff_s(failures, rng=self._rng, first_s=RECONNECT_S_MIN, last_s=RECONNECT_S_MAX)
-                self._failures[slot] = (failures, trio.current_time() + pause_s)
+                backoff, _ = self._failures.get(slot, (Backoff(RECONNECT_S_MIN, RECONNECT_S_MAX, self._rng), 0.0))
+                self._failures[slot] = (backoff, trio.current_time() + backoff.fail())

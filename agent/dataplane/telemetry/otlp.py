@@ -11,6 +11,7 @@ import gzip
 import logging
 import os
 import queue
+import random
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import msgspec
 
 from agent.dataplane.telemetry.otlp_settings import Signal, collector_url, headers, timeout_s, tls, uses_gzip
+from agent.system.backoff import backoff_s
 from mesh.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -129,7 +131,7 @@ class OtlpSender(Generic[ItemT]):
         if self._gzip:
             data = gzip.compress(data, compresslevel=1)  # the worker's CPU time is needed for traffic
         for attempt in range(RETRIES + 1):
-            wait_s = RETRY_S * 2**attempt * (1 - time.monotonic_ns() % 1000 / 2000)  # jitter from the clock's digits
+            wait_s = backoff_s(attempt + 1, rng=random.Random(), first_s=RETRY_S, last_s=RETRY_AFTER_S_MAX)
             try:
                 response = client.post(self._url, content=data)
             except httpx.HTTPError as error:
