@@ -15,7 +15,7 @@ from agent.net.addresses import LOOPBACK, join_address
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
-from mesh.model.check import CheckDefinition
+from mesh.model.check import SIDECAR_LISTENING_NAME, CheckDefinition
 from mesh.model.ports import with_parent_ports
 
 SIDECAR_SUFFIX = "-sidecar-proxy"
@@ -82,7 +82,7 @@ def with_sidecar_port(
     host = (service.address or proxy.local_service_address or LOOPBACK).strip("[]")
     address = join_address((loopback if host == LOOPBACK else host, port))
     definitions = (
-        CheckDefinition(name="Connect Sidecar Listening", tcp=address, interval_s=SIDECAR_CHECK_INTERVAL_S),
+        CheckDefinition(name=SIDECAR_LISTENING_NAME, tcp=address, interval_s=SIDECAR_CHECK_INTERVAL_S),
         CheckDefinition(name=f"Connect Sidecar Aliasing {parent.service_id}", alias_service=parent.service_id),
     )
     return ServiceDefinition(service, identified(definitions, service))

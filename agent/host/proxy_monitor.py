@@ -10,14 +10,13 @@ from agent.services.local_state import LocalState
 from agent.sidecars.external_proxies import ExternalProxies
 from mesh.errors import MeshError
 from mesh.model.catalog import Service
-from mesh.model.check import CheckDefinition
+from mesh.model.check import ENVOY_DENIED_NAME, CheckDefinition
 from mesh.names import fold
 from mesh.proxy.sync_status import SYNCED, ProxySync, SyncState, service_of
 
 _LOG = logging.getLogger("mesh.sidecars")
 
 LOOK_S: Final = 10.0
-CHECK_NAME: Final = "Envoy Configuration"
 
 
 class ProxyMonitor:
@@ -70,7 +69,7 @@ class ProxyMonitor:
                 try:
                     await self._update_check(proxy_id)
                 except MeshError as error:
-                    _LOG.warning("proxy %s: cannot update the health check %r: %s", proxy_id, CHECK_NAME, error)
+                    _LOG.warning("proxy %s: cannot update the health check %r: %s", proxy_id, ENVOY_DENIED_NAME, error)
             with trio.move_on_after(LOOK_S):
                 await self._denials_changed.wait()
 
@@ -78,7 +77,7 @@ class ProxyMonitor:
         """Give a proxy a critical check while its Envoy is denied, because that Envoy would miss a new deny rule."""
         check_id, denial = f"envoy:{proxy_id}", self._external.denials.get(proxy_id)
         row = self._state.check(check_id)
-        exists = row is not None and row.name == CHECK_NAME and fold(row.service_id) == fold(proxy_id)
+        exists = row is not None and row.name == ENVOY_DENIED_NAME and fold(row.service_id) == fold(proxy_id)
         if denial is None or not self._external.owners.is_external(proxy_id):
             if exists:
                 await self._state.remove_check(check_id)
@@ -86,6 +85,6 @@ class ProxyMonitor:
             return
         self._checked.add(proxy_id)
         if not exists:
-            definition = CheckDefinition(CHECK_NAME, check_id, proxy_id, status="critical")
+            definition = CheckDefinition(ENVOY_DENIED_NAME, check_id, proxy_id, status="critical")
             await self._state.add_check(definition, source="config")
         self._state.update_check(check_id, status="critical", output=denial)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     import httpx
 
 CONNECT_DISABLED: Final = "Connect must be enabled"
+NOT_UPDATABLE: Final = "the stored object must be deleted first"
 # The first match wins. The patterns are compiled on first use, since most commands see no error.
 _PATTERNS: Final = {
     Code.SERVER_TOO_OLD: "runs an older version of mesh, which does not know this",
@@ -46,6 +47,7 @@ _PATTERNS: Final = {
     Code.RAFT_PEER_NOT_FOUND: "in the Raft configuration",
     Code.NO_OTHER_VOTER: "no other voter",
     Code.UNKNOWN_FIELD: "json: unknown field",
+    Code.NOT_UPDATABLE: f"^{NOT_UPDATABLE}",
     Code.ALREADY_EXISTS: "duplicate intention|already exists",
     Code.TOO_MANY_CONNECTIONS: "too many concurrent connections",
     Code.NO_LEADER: "No cluster leader",
@@ -92,11 +94,24 @@ def retry_after_s(text: str) -> int | None:
     return int(found[1]) if found else None
 
 
+def failing_check_in(why: str) -> tuple[str, str]:
+    """Return the name and the node of the check in an older agent's reason for a service's health, or empty strings."""
+    found = re.match(r"[^']*check '(.*?)' on ([^\s:]+)", why)
+    return (found[1], found[2]) if found else ("", "")
+
+
+def query_rejection(reason: str) -> str:
+    """Return Consul's message for a prepared query that the state machine rejected."""
+    if reason.startswith(("Invalid prepared query", "Cannot modify")):  # Consul detects these before the Raft write
+        return reason
+    return f"raft apply failed: {'failed compiling template: ' if reason.startswith('Bad ') else ''}{reason}"
+
+
 class Cause(Enum):
     """The cause of a reported problem, with the pattern that its text has in every release."""
 
-    # Of a proxy, or of a service's failing check
-    PORT_IN_USE = "in use"
+    # Of a proxy
+    PORT_IN_USE = "already in use"
     ENVOY_REJECTED = "^Envoy rejected|is not sent to Envoy"
     ENVOY_DENIED = "its ACL token is denied"
     NO_ENVOY = "no Envoy is connected"
@@ -105,11 +120,6 @@ class Cause(Enum):
     REMOTE_UPSTREAM = r"^upstream (\S+): \S+ in \S+ (?:is unreachable|uses its last known|has no known)"
     NO_VIRTUAL_IP = "get a virtual IP on this host"
     STARTING = "not running yet"
-    NODE_MAINTENANCE = "'Node Maintenance Mode'"
-    MAINTENANCE = "Maintenance Mode'"
-    SIDECAR_CLOSED = "'Connect Sidecar Listening'"
-    NODE_DOWN = r"^(?:[^']*: )?check 'Serf Health Status' on ([^\s:]+)"
-    TCP_CHECK = r" on (\S+): TCP connect"
     # Of a join
     GOSSIP_KEY = "decrypt|encrypt"
     WRONG_DATACENTER = "wrong datacenter"
@@ -125,6 +135,6 @@ def cause_of(text: str, candidates: Iterable[Cause]) -> Cause | None:
 
 
 def name_in(text: str, cause: Cause) -> str:
-    """Return the node or upstream that a problem with this cause is about, or "" if it has another cause."""
+    """Return the upstream that a problem with this cause is about, or "" if it has another cause."""
     found = re.search(cause.value, text)
     return found[1] if found else ""

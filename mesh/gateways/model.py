@@ -103,13 +103,14 @@ class Status(msgspec.Struct, frozen=True):
     """The status of a gateway or a route, as far as the stored configuration decides it.
 
     `attached_routes` and `supported_kinds` are by listener name. `backends` are the services that a route leads to, as
-    `name` or `namespace/name`.
+    `name` or `namespace/name`. `undefined_hosts` are the external ones among them that no ServiceEntry defines.
     """
 
     conditions: tuple[Condition, ...] = ()
     attached_routes: Mapping[str, int] = {}
     supported_kinds: Mapping[str, tuple[str, ...]] = {}
     backends: tuple[str, ...] = ()
+    undefined_hosts: tuple[str, ...] = ()
 
 
 class GatewaySet(msgspec.Struct, frozen=True):

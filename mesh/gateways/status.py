@@ -10,6 +10,7 @@ from mesh.gateways.reports import CHECK_NAME, ListenerProblem, problems_in
 from mesh.model.check import ServiceHealth
 from mesh.traffic.external_hosts import is_external, shown
 
+UNDEFINED_HOST = "no ServiceEntry defines {}"
 _ADVISORY: Final = ("OverlappingTLSConfig", "InsecureFrontendValidationMode")  # everything is still served
 _BAD_IF_TRUE: Final = ("Conflicted", "PartiallyInvalid", *_ADVISORY)
 _CONSEQUENCES: Final = ("Invalid", "ListenersNotValid")
@@ -103,8 +104,9 @@ def route_status(status: Status, is_registered: Callable[[str], bool]) -> Status
         return status
     hosts, services = [shown(one) for one in missing if is_external(one)], [x for x in missing if not is_external(x)]
     causes = [f"no instance of {', '.join(services)} with a sidecar is registered"] if services else []
-    message = "; ".join((*causes, *(f"no ServiceEntry defines {host}" for host in hosts)))
+    message = "; ".join((*causes, *map(UNDEFINED_HOST.format, hosts)))
     parents = dict.fromkeys(one.subject for one in status.conditions if one.type == "ResolvedRefs") or ("",)
+    status = replace(status, undefined_hosts=tuple(hosts))
     return _with(status, (Condition("ResolvedRefs", False, "BackendNotFound", message, one) for one in parents))
 
 

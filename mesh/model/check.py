@@ -14,6 +14,11 @@ SERF_HEALTH_ID = "serfHealth"
 SERF_HEALTH_NAME = "Serf Health Status"
 NODE_MAINTENANCE_ID = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
+# `mesh check` chooses its advice by these names.
+NODE_MAINTENANCE_NAME = "Node Maintenance Mode"
+SERVICE_MAINTENANCE_NAME = "Service Maintenance Mode"
+SIDECAR_LISTENING_NAME = "Connect Sidecar Listening"
+ENVOY_DENIED_NAME = "Envoy Configuration"
 
 
 class CheckDefinition(msgspec.Struct, frozen=True, gc=False):

@@ -32,8 +32,6 @@ EXCEPTIONS = {
     "KEY_MISMATCH in problem",
     "reason.startswith(TOO_LARGE)",
     "rejected.reason.startswith(TOO_LARGE)",
-    "one.reason.startswith(NOT_UPDATABLE)",
-    "result.reason.startswith(NOT_UPDATABLE)",
     # Translated routes have no key paths, so the user's own value is looked up in the error to find its line
     "repr(value) in str(error)",
     "f'%{part}%' in str(error)",
@@ -93,8 +91,8 @@ def test_reported_problems_keep_the_words_that_identify_their_cause(sources):
     text = "\n".join(
         text for path, text in sources.items() if "diagnosis" not in path and "analysis/checks" not in path
     )
-    # Each plain part of a pattern. The OS words the first cause, and the name of a check has a variable first word.
-    patterns = (one.value for one in error_texts.Cause if one.name not in ("PORT_IN_USE", "NODE_MAINTENANCE"))
+    # Each plain part of a pattern. The OS words the first cause.
+    patterns = (one.value for one in error_texts.Cause if one.name != "PORT_IN_USE")
     fragments = {words for one in patterns for words in re.findall(r"(?<![\\\w])\w\w[\w ]+\w", one)}
     assert len(fragments) > 15
     assert {words for words in fragments if words not in text} == set()

@@ -9,7 +9,8 @@ import msgspec
 
 from agent.analysis.checks.finding import Finding, Level, config_finding
 from agent.analysis.traffic_metrics import Traffic
-from agent.parsing.error_texts import Cause, cause_of, name_in
+from agent.parsing.error_texts import Cause, cause_of, failing_check_in, name_in
+from mesh.model import check
 from mesh.names import fold
 
 FILES_FEW: Final = 8192  # each connection uses a file descriptor, and a sidecar has thousands
@@ -153,6 +154,8 @@ class Service(msgspec.Struct, rename="pascal", frozen=True):
     instances: int
     why: str
     in_mesh: bool = True
+    failing_check: str | None = None  # agents before 0.4.0 send neither
+    failing_node: str = ""
 
 
 class Overview(msgspec.Struct, rename="pascal", frozen=True):
@@ -458,10 +461,13 @@ def of_services(overview: Overview, local: Sequence[Problem] = (), node: str = "
     for service in overview.services:
         if service.critical:
             level: Level = "failure" if service.critical >= service.instances else "warning"
-            fix = _health_fix(service)
-            if (problem := stopped.get(fold(service.name))) and node and name_in(service.why, Cause.TCP_CHECK) == node:
+            is_older = service.failing_check is None
+            name, host = failing_check_in(service.why) if is_older else (service.failing_check, service.failing_node)
+            fix = _health_fix(service, name, host)
+            if (problem := stopped.get(fold(service.name))) and (name, host) == (check.SIDECAR_LISTENING_NAME, node):
                 fix = f"no Envoy is connected for the external proxy {problem.proxy_id}: {_envoy_fix(problem)}"
-            yield Finding("services", service.name, level, service.why or f"{service.critical} critical", fix)
+            text, down = service.why or f"{service.critical} critical", host if name == check.SERF_HEALTH_NAME else ""
+            yield Finding("services", service.name, level, text, fix, failed_node=down)
     if not any(service.critical for service in overview.services):
         yield Finding("services", "health", "well", f"{len(overview.services)} services, no instance is critical")
 
@@ -473,21 +479,20 @@ def _envoy_fix(problem: Problem) -> str:
     )
 
 
-def _health_fix(service: Service) -> str:
-    cause = cause_of(service.why, (Cause.ENVOY_DENIED, Cause.NODE_MAINTENANCE, Cause.MAINTENANCE, Cause.SIDECAR_CLOSED))
-    if cause is Cause.ENVOY_DENIED:
+def _health_fix(service: Service, check_name: str | None, node: str) -> str:
+    if check_name == check.ENVOY_DENIED_NAME:
         return _ENVOY_TOKEN_FIX
-    if cause in (Cause.NODE_MAINTENANCE, Cause.MAINTENANCE):
-        flag = "" if cause is Cause.NODE_MAINTENANCE else " -service=ID"
+    if check_name in (check.NODE_MAINTENANCE_NAME, check.SERVICE_MAINTENANCE_NAME):
+        flag = "" if check_name == check.NODE_MAINTENANCE_NAME else " -service=ID"
         return f"when the work is done, run on that node: mesh maint -disable{flag}"
-    if cause is Cause.SIDECAR_CLOSED:
+    if check_name == check.SIDECAR_LISTENING_NAME:
         return (
             "run `mesh check` on that node; an external sidecar needs a running Envoy, and any sidecar listens only if "
             "its service has a port, so deregister a client-only service and register it with the sidecar check "
             f'`alias_service = "{service.name}"`'
         )
-    if down := name_in(service.why, Cause.NODE_DOWN):
-        return f"start the agent on {down}, or remove the node: mesh force-leave {down}"
+    if check_name == check.SERF_HEALTH_NAME:
+        return f"start the agent on {node}, or remove the node: mesh force-leave {node}"
     return f"fix the cause of the failing check; see all checks: mesh watch -type=checks -service={service.name}"
 
 
@@ -496,8 +501,7 @@ def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
 
     The cause is then ranked before its effects.
     """
-    failures = (one for one in found if one.level == "failure")
-    lost = [(one.name, down) for one in failures if (down := name_in(one.text, Cause.NODE_DOWN))]
+    lost = [(one.name, one.failed_node) for one in found if one.level == "failure" and one.failed_node]
     if not lost:
         return list(found)
     node = Counter(node for _, node in lost).most_common(1)[0][0]

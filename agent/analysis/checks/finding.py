@@ -38,6 +38,7 @@ class Finding(NamedTuple):
     text: str
     mend: str = ""
     code: str = ""
+    failed_node: str = ""  # the node whose outage causes the problem
 
     @property
     def subject(self) -> str:

@@ -1,7 +1,7 @@
 """/v1/import/acl: stores ACL objects from another cluster in batches, with their IDs and secrets."""
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Final, Literal, TypedDict
+from typing import Annotated, Final, Literal, NotRequired, TypedDict
 
 import trio
 from msgspec.structs import replace
@@ -12,11 +12,12 @@ from agent.api.query_descriptions import FLAG
 from agent.definitions.acl_import import BATCH_FIELDS, Known, read_imported
 from agent.http.permission import by_agent
 from agent.http.request import ApiRequest, ApiResponse, json_response
+from agent.parsing.error_texts import NOT_UPDATABLE
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
 from mesh.acl.builtin import ANONYMOUS, BUILTIN_POLICIES
-from mesh.errors import InvalidRequest, MeshError, Refused
+from mesh.errors import Code, InvalidRequest, MeshError, Refused
 from mesh.model.acl import (
     AclAuthMethod,
     AclBindingRule,
@@ -34,7 +35,6 @@ from mesh.model.query import FindAclToken, ListAcl, ReadOptions
 from mesh.names import fold
 
 OBJECTS_MAX: Final = 256
-NOT_UPDATABLE: Final = "the stored object must be deleted first"  # the start of a reason
 _BODY_BYTES_MAX: Final = 4 << 20
 _CONCURRENT_WRITES: Final = 64  # these share their Raft round trips and disk syncs
 
@@ -46,6 +46,7 @@ class ImportResult(TypedDict):
 
     Outcome: Annotated[Outcome, "The effect on the object; in a `conflict`, a different stored object was kept"]
     Reason: Annotated[str, "The reason why the object was skipped or rejected"]
+    Code: NotRequired[Annotated[str, "The error code of a rejection, such as `not_updatable`"]]
 
 
 class AclImportApi(AclFamily):
@@ -89,7 +90,7 @@ class AclImportApi(AclFamily):
                     seen.add(key_of(row)[1])
                     results[position] = await self._store(request, row, known)
                 except (MalformedJson, InvalidRequest, Refused) as error:
-                    results[position] = _result("rejected", str(error))
+                    results[position] = {"Outcome": "rejected", "Reason": str(error), "Code": error.code}
                 except MeshError as error:
                     failures.append(error)
                     nursery.cancel_scope.cancel()
@@ -190,11 +191,15 @@ def _require_same_identity(old: AclRow | None, new: AclRow) -> None:
             raise Refused("the ID is the name of another object")
         case AclToken() as stored, AclToken() as token:
             if (_digest(stored), stored.is_local) != (_digest(token), token.is_local):
-                raise Refused(f"{NOT_UPDATABLE}, because it has another SecretID or Local flag")
+                raise _not_updatable("it has another SecretID or Local flag")
         case AclAuthMethod() as stored_method, AclAuthMethod() as method if stored_method.kind != method.kind:
-            raise Refused(f"{NOT_UPDATABLE}, because it has the type {stored_method.kind}")
+            raise _not_updatable(f"it has the type {stored_method.kind}")
         case AclBindingRule() as stored_rule, AclBindingRule() as rule if stored_rule.auth_method != rule.auth_method:
-            raise Refused(f"{NOT_UPDATABLE}, because it belongs to the auth method {stored_rule.auth_method}")
+            raise _not_updatable(f"it belongs to the auth method {stored_rule.auth_method}")
+
+
+def _not_updatable(cause: str) -> Refused:
+    return Refused(f"{NOT_UPDATABLE}, because {cause}", code=Code.NOT_UPDATABLE)
 
 
 def _access(token: AclToken) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from agent.api.query_descriptions import FLAG
 from agent.definitions.fields import refuse_tenancy
 from agent.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
+from agent.parsing.error_texts import query_rejection
 from agent.parsing.strict_json import Fields
 from agent.state.backend import Backend
 from agent.state.steps import carry_out, read_anywhere, with_captured
@@ -147,12 +148,7 @@ class PreparedQueriesApi(StateFamily):
         require_affordable(command.query)
         result = await self._backend(request).apply(command)
         if isinstance(result, Rejected):
-            text = result.reason
-            if text.startswith("Bad "):
-                text = f"failed compiling template: {text}"
-            # Consul detects these errors before the Raft write, so they have no "raft apply failed" prefix.
-            early = text.startswith(("Invalid prepared query", "Cannot modify"))
-            raise Refused(text if early else f"raft apply failed: {text}")
+            raise Refused(query_rejection(result.reason))
 
     @route(
         "GET /v1/query/:query/explain",

@@ -7,7 +7,13 @@ from agent.http.permission import AGENT, by_agent, by_handler
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response
 from agent.services.local_state import LocalState, unknown_service
 from mesh.errors import InvalidRequest
-from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
+from mesh.model.check import (
+    NODE_MAINTENANCE_ID,
+    NODE_MAINTENANCE_NAME,
+    SERVICE_MAINTENANCE_NAME,
+    SERVICE_MAINTENANCE_PREFIX,
+    CheckDefinition,
+)
 
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 
@@ -70,7 +76,7 @@ class AgentMaintenanceApi(Endpoints):
         request.params.flag("drain")  # reject an invalid value before changing anything
         if enable and not is_on:
             check = CheckDefinition(
-                name=f"{what.capitalize()} Maintenance Mode",
+                name=SERVICE_MAINTENANCE_NAME if service_id else NODE_MAINTENANCE_NAME,
                 check_id=check_id,
                 service_id=service_id,
                 notes=request.params.get("reason") or _NO_REASON.format(what),

@@ -53,6 +53,8 @@ class ServiceState(TypedDict):
     InMesh: Annotated[bool, "True if the service has a sidecar or handles mTLS itself"]
     Since: Annotated[str | None, "The time at which the service entered its current status; null if unknown"]
     Why: Annotated[str, "The reason why the service is unhealthy; empty if it is healthy"]
+    FailingCheck: Annotated[str, "The name of the check that `Why` describes, if any"]
+    FailingNode: Annotated[str, "The node of that check"]
 
 
 class Overview(TypedDict):
@@ -199,6 +201,8 @@ def _state(service: ServiceSummary, protocol: str, since_s: float) -> ServiceSta
         "InMesh": service.is_meshed,
         "Since": rfc3339(since_s) if since_s else None,
         "Why": reason(service),
+        "FailingCheck": service.failing.name if service.failing else "",
+        "FailingNode": service.failing.node if service.failing else "",
     }
 
 

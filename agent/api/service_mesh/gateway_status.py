@@ -54,6 +54,7 @@ class ResourceStatus(TypedDict):
         list[StatusCondition], "The status conditions, with the types and reasons of the resource's API"
     ]
     Problems: Annotated[list[str], "One line for each cause of a failed condition"]
+    UndefinedHosts: Annotated[list[str], "The external hosts of a route that no ServiceEntry defines"]
     Listeners: Annotated[list[ListenerOverview], "The valid listeners of a gateway"]
     AttachedRoutes: Annotated[dict[str, int], "The number of routes, by listener"]
     SupportedKinds: Annotated[dict[str, list[str]], "The kinds of routes that can attach, by listener"]
@@ -98,6 +99,7 @@ def _shape(source: Source, status: Status, gateway: Gateway | None, state: Gatew
             for one in status.conditions
         ],
         "Problems": problems_of(status),
+        "UndefinedHosts": list(status.undefined_hosts),
         "Listeners": [
             {"Name": one.name, "Port": one.port, "Protocol": one.protocol, "Hostnames": list(one.hostnames)}
             for one in (gateway.listeners if gateway else ())

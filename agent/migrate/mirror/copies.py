@@ -5,12 +5,12 @@ from typing import Final
 
 import msgspec
 
-from agent.api.acl.imports import NOT_UPDATABLE
 from agent.migrate.cluster import Cluster
 from agent.migrate.receipts import read_receipts
 from agent.migrate.source import read_node
 from agent.migrate.target import delete_items, write_items
 from agent.migrate.target.keys import LOCKED
+from mesh.errors import Code
 from mesh.migrate.consul.items import MIRROR_KEY_PREFIX, Item, Kind, Result
 from mesh.migrate.consul.ledger import PENDING, UNKNOWN, Ledger, digest, version_of
 
@@ -89,7 +89,7 @@ class Copies:
 
     def _delete_recreated(self, results: Mapping[str, Result]) -> set[str]:
         """Delete the copies that no update can reach, because Consul has deleted and recreated their originals."""
-        stuck = (name for name, one in results.items() if one.reason.startswith(NOT_UPDATABLE))
+        stuck = (name for name, one in results.items() if one.code == Code.NOT_UPDATABLE)
         outdated = [name for name in stuck if self.version(name) not in (None, PENDING)]
         deleted = set()
         for result in delete_items(self._mesh, self._kind, outdated):

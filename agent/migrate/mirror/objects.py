@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from agent.api.acl.imports import NOT_UPDATABLE
 from agent.migrate.cluster import Cluster
 from agent.migrate.mirror.copies import Copies
 from agent.migrate.mirror.exclusions import read_exclusions
@@ -21,6 +20,7 @@ from agent.migrate.mirror.pairing import Pair
 from agent.migrate.mirror.streams import Pass
 from agent.migrate.source import ABSENT_KEY, INTENTIONS_PATH, key_names, read_index, read_items
 from agent.migrate.target.entries import restricts_calls
+from mesh.errors import Code
 from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
 from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result, shown_name
 from mesh.migrate.consul.ledger import INDEXED_KINDS, PENDING, UNKNOWN, digest, version_of
@@ -202,7 +202,7 @@ class ObjectStream:
         """Turn a lasting rejection into a note, unless an earlier version of the object stays in effect."""
         version = self._copies(kind).version(result.name)
         # After an interrupted write, an object that no update can reach may be an earlier copy.
-        is_outdated = version is not None and (version != PENDING or result.reason.startswith(NOT_UPDATABLE))
+        is_outdated = version is not None and (version != PENDING or result.code == Code.NOT_UPDATABLE)
         if self._rejections[kind, result.name] < ATTEMPTS or is_outdated:
             return result
         return result._replace(outcome="skipped")

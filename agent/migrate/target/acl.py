@@ -7,6 +7,7 @@ from agent.api.acl.imports import OBJECTS_MAX, ImportResult
 from agent.definitions.acl_import import BATCH_FIELDS
 from agent.migrate.cluster import Cluster
 from agent.migrate.target.common import Policy, batches
+from agent.parsing.error_texts import code_of_text
 from mesh.migrate.consul.items import Item, Result
 
 _FIELD_OF: Final[dict[str, str]] = {kind: field for field, kind in BATCH_FIELDS.items()}
@@ -18,4 +19,5 @@ def write_acl(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Iterator[
     for batch in batches(items, OBJECTS_MAX):
         response = mesh.call("PUT", "/v1/import/acl", {_FIELD_OF[batch[0].kind]: [one.body for one in batch]}, params)
         for item, result in zip(batch, mesh.decoded(response, list[ImportResult]), strict=True):
-            yield Result(item.name, result["Outcome"], result["Reason"])
+            code = (result.get("Code") or code_of_text(result["Reason"])) if result["Outcome"] == "rejected" else ""
+            yield Result(item.name, result["Outcome"], result["Reason"], code)

@@ -32,6 +32,7 @@ class Report(msgspec.Struct, frozen=True, rename="pascal"):
     problems: tuple[str, ...] = ()
     attached_routes: dict[str, int] = {}
     supported_kinds: dict[str, tuple[str, ...]] = {}
+    undefined_hosts: tuple[str, ...] = ()
 
     def about(self, subject: str | None) -> dict[str, Condition]:
         """Return the conditions of a listener or a parent by type: with "" those of the whole, and with None all."""

@@ -6,6 +6,7 @@ from typing import Final
 from mesh.gateways.gateway_api.attachment import parent_subject
 from mesh.gateways.gateway_api.routes import ParentRef
 from mesh.gateways.model import Condition
+from mesh.gateways.status import UNDEFINED_HOST
 from mesh.kubernetes.gateways import CONTROLLER_NAME
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.kinds import Json, Key
@@ -130,18 +131,18 @@ class Statuses:
                 named = ParentRef(source, reference.get("sectionName", ""), reference.get("port", 0))
                 if not (found := report.about(parent_subject(named))):
                     return {}
-            found["ResolvedRefs"] = self._resolved(route, found.get("ResolvedRefs"))
+            found["ResolvedRefs"] = self._resolved(route, found.get("ResolvedRefs"), report)
             own.append((reference, list(found.values())))
         return {"parents": _by_controller(route.status, "parents", "parentRef", own, stamp)}
 
-    def _resolved(self, route: Resource, reported: Condition | None) -> Condition:
+    def _resolved(self, route: Resource, reported: Condition | None, report: Report) -> Condition:
         """Return a route's `ResolvedRefs`. A backend is found if its Service exists, even without endpoints."""
         if reported and not reported.status and reported.reason != "BackendNotFound":
             return reported
         is_reported = reported is not None and not reported.status
         problems = (self._backend_problem(key, is_reported=is_reported) for key in backend_services(route))
         causes = list(dict.fromkeys(filter(None, problems)))
-        causes += (one for one in (reported.message.split("; ") if reported else ()) if "no ServiceEntry" in one)
+        causes += map(UNDEFINED_HOST.format, report.undefined_hosts if is_reported else ())
         return met("ResolvedRefs", "BackendNotFound" if causes else "", "; ".join(causes))
 
     def _backend_problem(self, key: Key, *, is_reported: bool) -> str:

@@ -44,6 +44,7 @@ class Result(NamedTuple):
     name: str
     outcome: Outcome
     reason: str = ""
+    code: str = ""  # of the error, for a rejected ACL object
 
 
 def shown_name(kind: Kind, name: str) -> str:

@@ -44,6 +44,8 @@ async def test_a_failing_service_says_why(api):
             "InMesh": True,
             "Since": None,
             "Why": "1 of 2 instances critical: check 'http' on n2: refused",
+            "FailingCheck": "http",
+            "FailingNode": "n2",
         }
     ]
 

@@ -200,3 +200,27 @@ def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, 
     (finding,) = cluster.of_services(Overview((Service("web", 1, 1, why),)), local, node)
     assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
     assert ("alias_service" in finding.mend) != is_cause
+
+
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [
+        ("Node Maintenance Mode", "mesh maint -disable"),
+        ("Service Maintenance Mode", "mesh maint -disable -service=ID"),
+        ("Serf Health Status", "mesh force-leave n1"),
+        ("Envoy Configuration", "restart the job"),
+        ("ready", "-service=web"),
+    ],
+)
+def test_the_fix_follows_the_failing_check_and_not_its_output(name, fix):
+    older = Service("web", 1, 1, f"1 of 1 instances critical: check '{name}' on n1: check 'Node Maintenance Mode' on x")
+    current = Service("web", 1, 1, "reworded", failing_check=name, failing_node="n1")
+    assert [one.mend.endswith(fix) for one in cluster.of_services(Overview((older, current)))] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_port"), [("port 80: Address already in use", True), ("the previous contents stay in use", False)]
+)
+def test_only_a_port_that_is_in_use_is_reported_as_one(reason, is_port):
+    (finding,) = cluster.of_proxies(Proxies((Problem("web-sidecar-proxy", reason),)))
+    assert (finding.level == "failure", "stop the program" in finding.mend) == (is_port, is_port)

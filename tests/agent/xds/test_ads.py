@@ -18,7 +18,7 @@ from agent.acl.resolver import ServerResolver
 from agent.credentials.resolver import Surroundings
 from agent.credentials.store import Credentials
 from agent.definitions import service_definition
-from agent.host.proxy_monitor import CHECK_NAME, ProxyMonitor
+from agent.host.proxy_monitor import ProxyMonitor
 from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
 from agent.sidecars.external_proxies import DENIED, ExternalProxies, ExternalProxy
@@ -35,6 +35,7 @@ from mesh.errors import UnknownToken
 from mesh.gateways.key_access import FileKeyRule
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule, ServiceIdentity
 from mesh.model.catalog import Proxy
+from mesh.model.check import ENVOY_DENIED_NAME
 from mesh.model.command import COMMAND_CODEC, AclDelete, AclModeSet, AclSet
 from mesh.proxy.sidecar_config import InboundListener, OriginatedTls, OutboundListener, TargetConfig, WorkerConfig
 from mesh.state.fsm import Fsm
@@ -263,7 +264,7 @@ async def served(agent, token=TOKEN):
 
 async def failing_checks(agent):
     await all_blocked()
-    return [(one.status, one.output) for one in agent.state.checks_of(PROXY_ID) if one.name == CHECK_NAME]
+    return [(one.status, one.output) for one in agent.state.checks_of(PROXY_ID) if one.name == ENVOY_DENIED_NAME]
 
 
 async def test_a_proxy_is_critical_from_the_revocation_of_its_token_until_a_valid_one_connects(agent):

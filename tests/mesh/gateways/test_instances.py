@@ -12,6 +12,7 @@ from mesh.model.catalog import Node, Service
 from mesh.model.check import Check, ServiceHealth
 from mesh.proxyconfig.gateway_settings import gateway_settings
 from mesh.traffic.credentials import CredentialRef
+from mesh.traffic.external_hosts import host_label
 from mesh.traffic.route import DirectResponse, Rule, VirtualHost
 from mesh.traffic.sources import Source
 
@@ -116,3 +117,8 @@ def test_a_missing_backend_does_not_hide_a_denied_reference():
         "a: RefNotPermitted: no grant",
         "b: BackendNotFound: no instance of api with a sidecar is registered",
     ]
+
+
+def test_a_route_lists_the_hosts_that_no_service_entry_defines():
+    status = route_status(Status(backends=("api", host_label("pay.example"))), lambda _: False)
+    assert status.undefined_hosts == ("pay.example",)

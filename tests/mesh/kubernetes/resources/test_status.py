@@ -79,6 +79,13 @@ def test_a_backend_is_resolved_if_its_service_exists(reported, services, expecte
     assert reasons(parent) == {"Accepted": "Accepted", "ResolvedRefs": expected}
 
 
+def test_a_route_to_a_host_that_no_service_entry_defines_is_not_resolved():
+    conditions = ("shop/edge", "Accepted"), ("shop/edge", "ResolvedRefs", "BackendNotFound")
+    reports = [(ROUTE, report(*conditions, UndefinedHosts=["pay.example"]))]
+    resolved = updates(CLASS, EDGE, ROUTE, reports=reports)["HTTPRoute"]["parents"][0]["conditions"][1]
+    assert (resolved["reason"], resolved["message"]) == ("BackendNotFound", "no ServiceEntry defines pay.example")
+
+
 def test_each_service_parent_has_its_own_status():
     parents = ", ".join(f'{{group: "", kind: Service, name: api, port: {port}}}' for port in (80, 81))
     route = ("HTTPRoute", "shop/a", f"{{parentRefs: [{parents}]}}")
