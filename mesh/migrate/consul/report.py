@@ -46,7 +46,7 @@ class Tally:
 
     def add(self, kind: Kind, result: Result, *, explains: bool = False) -> None:
         """Count a result. With `explains`, even a created object is listed."""
-        name, outcome, reason = result
+        name, outcome, reason = result.name, result.outcome, result.reason
         self.counts[kind][outcome] += 1
         reason = reason or (_CONFLICT if outcome == "conflict" else "")
         if reason or outcome == "updated" or (explains and outcome == "created"):
