@@ -21,6 +21,8 @@ from mesh.names import ServiceRef, fold
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.effective import Entries
 
+RemoteProblem = tuple[str, str, str, str]  # the code, subject, text and advice of a finding
+
 
 class Finding(finding.Finding):
     """A configuration problem, with the arguments of `config_finding`."""

@@ -285,6 +285,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "admission": "agent.analysis.released:admission",
         "verified": "agent.analysis.released:verified",
     },
+    "agent.analysis.checks.remote_references": {"Problem": "agent.analysis.released:RemoteProblem"},
     "agent.analysis.findings": {
         "Finding": "agent.analysis.released:Finding",
         "NAMES_MAX": "agent.analysis.checks.finding:NAMES_MAX",
