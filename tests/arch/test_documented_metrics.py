@@ -69,7 +69,8 @@ def test_every_documented_metric_exists():
 
 
 def test_the_documented_response_flags_are_those_that_sidecars_set():
-    paths = [path for folder in ("agent/dataplane", "mesh/proxy") for path in (ROOT / folder).rglob("*.py")]
+    folders = ("agent/dataplane", "mesh/filters", "mesh/proxy")
+    paths = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
     trees = [ast.parse(path.read_text()) for path in paths if path.name != "flags.py"]
     words = {word for tree in trees for node in ast.walk(tree) for word in text_of(node).split(",")}
     page = (ROOT / "docs/reference/response-flags.md").read_text()
