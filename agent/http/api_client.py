@@ -1,7 +1,6 @@
 """The client of an agent's HTTP API, with a blocking transport (`Client`) and an asynchronous one (`AgentClient`).
 
 Both raise ApiError for an error response, and Unreachable if there is no response. They also work with Consul.
-Trio and msgspec are imported late, because most commands start without them.
 """
 
 import re
@@ -10,6 +9,7 @@ from contextlib import asynccontextmanager, closing, contextmanager
 from typing import Final, Generic, TypeVar
 
 import httpx
+import msgspec
 
 from agent.net.reasons import why
 from agent.parsing.error_texts import code_of_response, code_of_text, position_of_response
@@ -51,12 +51,6 @@ def shown_path(path: str) -> str:
     return re.sub(r"^(/v1/query/.{8}).+", r"\1...", path)
 
 
-def _decoded(content: bytes, as_type: type[T]) -> T:
-    import msgspec
-
-    return msgspec.json.decode(content, type=as_type)
-
-
 class _Base(Generic[_Http]):
     def __init__(self, http: _Http, defaults: Params | None = None, *, name: str = "the agent", hint: str = "") -> None:
         """Add the parameters `defaults` to every request. `hint` ends the message of a failed connection."""
@@ -69,13 +63,11 @@ class _Base(Generic[_Http]):
         return f"{self.name} at {self._http.base_url.copy_with(userinfo=b'')}"
 
     def _request(self, method: str, path: str, body: object, params: Params | None) -> httpx.Request:
-        headers = {}
-        if body is not None and not isinstance(body, bytes):
-            import msgspec
-
-            body, headers = msgspec.json.encode(body), {"Content-Type": "application/json"}
+        is_json = not (body is None or isinstance(body, bytes))
+        content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
+        headers = {"Content-Type": "application/json"} if is_json else {}
         query = {**self._defaults, **(params or {})}
-        return self._http.build_request(method, path, params=query, content=body, headers=headers)
+        return self._http.build_request(method, path, params=query, content=content, headers=headers)
 
     @contextmanager
     def _reaching(self, method: str, path: str) -> Iterator[None]:
@@ -141,19 +133,19 @@ class AgentClient(_Base[httpx.AsyncClient]):
 
     async def get(self, path: str, as_type: type[T], params: Params | None = None) -> T:
         """Send a GET request and return the decoded response."""
-        return _decoded(await self.call("GET", path, None, params), as_type)
+        return msgspec.json.decode(await self.call("GET", path, None, params), type=as_type)
 
     async def wait(self, path: str, as_type: type[T], index: int, params: Params | None = None) -> tuple[T, int]:
         """Send a blocking query, and return its result and index. With the index 0 it returns immediately."""
         blocking = {**(params or {}), "index": index, "wait": f"{BLOCKING_WAIT_S}s"}
         response = await self._send("GET", path, None, blocking, "", BLOCKING_WAIT_S + REQUEST_TIMEOUT_S)
         index = max(1, int(response.headers.get("X-Consul-Index", "1")))
-        return _decoded(response.content, as_type), index
+        return msgspec.json.decode(response.content, type=as_type), index
 
     async def _send(
         self, method: str, path: str, body: object, params: Params | None, token: str, timeout_s: float
     ) -> httpx.Response:
-        import trio
+        import trio  # late: most commands start without Trio
 
         request = self._request(method, path, body, params)
         if token:

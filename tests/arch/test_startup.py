@@ -45,7 +45,7 @@ def run(module, *arguments):
 @pytest.mark.parametrize(
     ("command", "unwanted"),
     [
-        ("members", UNUSED_BY_CLIENTS | PARSERS | {"msgspec"}),
+        ("members", UNUSED_BY_CLIENTS | PARSERS),
         ("kv get key", UNUSED_BY_CLIENTS | PARSERS),
         ("intention list", UNUSED_BY_CLIENTS | PARSERS),
         ("acl token list", UNUSED_BY_CLIENTS | PARSERS),
