@@ -69,7 +69,7 @@ def test_every_documented_metric_exists():
 
 
 def test_the_documented_response_flags_are_those_that_sidecars_set():
-    folders = ("agent/dataplane", "mesh/filters", "mesh/proxy")
+    folders = ("agent/dataplane", "mesh/proxy", "mesh/filters")
     paths = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
     trees = [ast.parse(path.read_text()) for path in paths if path.name != "flags.py"]
     words = {word for tree in trees for node in ast.walk(tree) for word in text_of(node).split(",")}

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.downstream.routing import Routing, for_outside, with_times
+from agent.dataplane.downstream.request_planning import Routing, for_outside, with_times
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.endpoint import Endpoint, key_of
@@ -14,13 +14,13 @@ from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls, PlainTransport, Transport
 from mesh.http.head import RequestHead
 from mesh.proxy.host_counts import Row, no_rows
-from mesh.proxy.interfaces import Plan
+from mesh.proxy.http_exchange import Plan
 from mesh.proxy.liveness import keepalive_of
 from mesh.proxy.pool import LOCAL_IDLE_TIMEOUT_S
 from mesh.proxy.port_selection import alpn_protocols
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.replies import Reply
-from mesh.proxy.router import Router, compile_routes
+from mesh.proxy.route_matching import Router, compile_routes
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.sni_index import SniIndex
 from mesh.proxyconfig.listener import NO_TARGET, ListenerConfig, Metadata
