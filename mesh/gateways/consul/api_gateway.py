@@ -31,7 +31,7 @@ from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.effective import Entries
 from mesh.traffic.entries.gateways import ApiGatewayEntry, ApiListener, GatewayTlsSettings, Reference
-from mesh.traffic.fields import whole
+from mesh.traffic.fields import Table, whole
 from mesh.traffic.gateways import API_GATEWAY, route_hostnames
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule, VirtualHost
@@ -64,17 +64,22 @@ class ApiGateway:
         self.sections: list[Section] = []
         self.problems: list[Condition] = []
         body = ApiGatewayEntry.of(entry).checked(deep=False)
-        self.defaults = body.defaults
+        self.default_limits = body.defaults
         for listener in body.listeners:
             try:
                 self.sections.append(_section(listener.checked(), body.tls.checked(), entries))
             except ConfigError as error:
                 self.problems.append(unmet("Accepted", "InvalidListener", str(error), listener.name))
 
+    @property
+    def defaults(self) -> Table:
+        """`default_limits` in the form of release 0.3.0."""
+        return self.default_limits.as_table()
+
     def is_like(self, other: "ApiGateway") -> bool:
         """Return whether the same routes bind to both in the same way."""
-        own = self.source, self.sections, self.problems, self.defaults.json
-        return own == (other.source, other.sections, other.problems, other.defaults.json)
+        own = self.source, self.sections, self.problems, self.default_limits.json
+        return own == (other.source, other.sections, other.problems, other.default_limits.json)
 
 
 def _section(listener: ApiListener, general: GatewayTlsSettings, entries: Entries) -> Section:
@@ -172,9 +177,9 @@ class Binding:
     def _attachment(self, gateway: ApiGateway, section: Section, parent: str, domains: tuple[str, ...]) -> Attachment:
         ranked = []
         policies: dict[str, TargetPolicy] = {}
-        for backend, limits in self.route.limits:
+        for backend, limits in self.route.service_limits:
             try:
-                policies = limited_policies(backend, limits, gateway.defaults) | policies
+                policies = limited_policies(backend, limits, gateway.default_limits) | policies
             except ConfigError as error:
                 self._problems.append(str(error))
         for one in self.route.matched:

@@ -26,6 +26,7 @@ from mesh.traffic.entries.gateways import (
     TcpRouteEntry,
     TcpService,
 )
+from mesh.traffic.fields import Table
 from mesh.traffic.gateways import HTTP_ROUTE
 from mesh.traffic.policy import Timeouts
 from mesh.traffic.route import Rule, VirtualHost, WeightedTarget
@@ -55,7 +56,7 @@ class Matched(NamedTuple):
 class Route:
     """A compiled route. `problems` are its invalid fields, and `chain_problems` are about its services.
 
-    `limits` has each usable service with its `Limits`.
+    `service_limits` has each usable service with its `Limits`.
     """
 
     def __init__(self, entry: ConfigEntry, backend_of: Callable[[str], Backend]) -> None:
@@ -66,7 +67,7 @@ class Route:
         self.matched: list[Matched] = []
         self.tcp_rule = TcpRule((), entry.name)
         self.backends: dict[str, Backend] = {}
-        self.limits: list[tuple[Backend, ServiceLimits]] = []
+        self.service_limits: list[tuple[Backend, ServiceLimits]] = []
         self.problems: list[str] = []
         self.chain_problems: list[str] = []
         self._backend_of = backend_of
@@ -74,6 +75,11 @@ class Route:
             self._compile((HttpRouteEntry if self.is_http else TcpRouteEntry).of(entry).checked(deep=False))
         except ConfigError as error:
             self.problems.append(str(error))
+
+    @property
+    def limits(self) -> list[tuple[Backend, Table]]:
+        """`service_limits` in the form of release 0.3.0."""
+        return [(backend, limits.as_table()) for backend, limits in self.service_limits]
 
     def _compile(self, body: HttpRouteEntry | TcpRouteEntry) -> None:
         if isinstance(body, HttpRouteEntry):
@@ -129,7 +135,7 @@ class Route:
         except ConfigError as error:
             self.chain_problems.append(str(error))
             return None
-        self.limits.append((backend, service.limits))
+        self.service_limits.append((backend, service.limits))
         return backend
 
 

@@ -21,12 +21,12 @@ def gateway_entry_problems(entry: ConfigEntry) -> Iterator[str]:
     if entry.kind in (HTTP_ROUTE, TCP_ROUTE):
         route = Route(entry, _plain_service)
         yield from route.problems
-        for backend, limits in route.limits:
+        for backend, limits in route.service_limits:
             limited_policies(backend, limits)
     elif entry.kind == API_GATEWAY:
         gateway = ApiGateway(entry, {})
         yield from (one.message for one in gateway.problems)
-        limited_policies(_plain_service(entry.name), gateway.defaults)
+        limited_policies(_plain_service(entry.name), gateway.default_limits)
     elif entry.kind == INGRESS:
         _gateway, status = IngressGateway(entry, EffectiveConfig(), _plain_service, ()).compile()
         yield from (one.message for one in status.conditions if one.reason in ("InvalidListener", "InvalidService"))

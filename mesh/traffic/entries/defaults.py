@@ -136,7 +136,7 @@ class ServiceDefaults(Settings, frozen=True):
         str, "`exact_balance` spreads inbound connections evenly over Envoy's threads"
     ]
     rate_limits: Annotated[RateLimits, "The rate limits for inbound requests"]
-    max_request_headers_kb: Annotated[int, "Stored, but has no effect"]
+    max_request_headers_kb: Annotated[int, "The largest size of an inbound request's headers, in KiB"]
 
 
 class AccessLogs(Settings, frozen=True):
@@ -205,7 +205,7 @@ class MeshEntry(Settings, frozen=True):
     transparent_proxy: Always[Annotated[MeshTransparentMode, "The settings of transparent mode"]]
     allow_enabling_permissive_mutual_tls: Annotated[bool, "True if services may set `MutualTLSMode` to `permissive`"]
     validate_clusters: Annotated[bool, "Stored, but has no effect"]
-    tls: Annotated[MeshTlsSettings, "Stored, but has no effect"]
+    tls: Annotated[MeshTlsSettings, "The TLS versions and cipher suites of connections in the mesh"]
     http: Annotated[MeshHttp, "The HTTP settings of all sidecars"]
     peering: Annotated[MeshPeering, "The settings of cluster peering"]
 
