@@ -38,6 +38,7 @@ class Code(StrEnum):
     JWT_UNKNOWN_ISSUER = auto()
     JWT_UNKNOWN_KEY = auto()
     NODE_NOT_FOUND = auto()
+    NOT_UPDATABLE = auto()
     NO_LEADER = auto()
     NO_OTHER_VOTER = auto()
     NO_SERVERS = auto()
@@ -201,9 +202,14 @@ class InvalidIdentity(MeshError):
     """A certificate or SPIFFE ID that is invalid for its purpose. The connection closes before any data is used."""
 
 
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 call", "3 calls"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def listed(problems: Sequence[str]) -> str:
     """Format several problems as one message, in Consul's multi-error format."""
-    heading = "1 error" if len(problems) == 1 else f"{len(problems)} errors"
+    heading = counted(len(problems), "error")
     return f"{heading} occurred:\n\t" + "\n\t".join(f"* {problem}" for problem in problems) + "\n\n"
 
 

@@ -60,7 +60,7 @@ class _Resource(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     notes: tuple[str, ...] = ()
     dry_run_spec: dict[str, object] = {}
     full_spec: dict[str, object] = {}  # a policy's has the same selector as `spec`
-    provider_spec: dict[str, object] = {}  # likewise
+    provider_spec: dict[str, object] = {}  # see `mesh.filters.ext_authz.stored`
     by_namespace: bool = False
     annotations: dict[str, str] = {}
     reviewed: bool = False

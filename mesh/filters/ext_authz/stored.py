@@ -6,6 +6,8 @@ that fails the requests for the provider instead.
 
 from mesh.traffic.fields import LenientTable, Table
 
+PROVIDER_SPEC = "provider_spec"  # the field of the stored resource that has its real spec
+
 
 def spec_without_provider(kind: str, spec: dict[str, object]) -> dict[str, object] | None:
     """Return the spec for agents that cannot ask a provider, or None if it has no provider."""

@@ -10,8 +10,11 @@ import msgspec
 import pytest
 import trio
 
+from agent.config.hcl import parse_hcl
+from agent.definitions.config_entry import checked_config_entry
 from agent.definitions.resources import read_resources
 from mesh.errors import ConfigError
+from mesh.filters.ext_authz.consul import extensions_of
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.listener import listener_config
@@ -331,6 +334,16 @@ async def test_consuls_extension_can_ask_a_local_port(autojump_clock):
         response = await mesh.request()
         local.scope.cancel()
     assert (response.status, response.app) == (401, "local")
+
+
+@pytest.mark.parametrize("sign", ["=", ""], ids=["objects", "blocks"])
+def test_consuls_extension_can_be_written_in_hcl(sign):
+    nested = "".join(f"{name} {sign} {{\n" for name in ("Arguments", "Config", "GrpcService", "Target", "Service"))
+    text = 'Kind = "service-defaults"\nName = "api"\nEnvoyExtensions = [{\nName = "builtin/ext-authz"\n'
+    text += nested + 'Name = "authz"\n' + "}\n" * 5 + "}]\n"
+    entry = checked_config_entry(parse_hcl(text))
+    ((_name, provider),) = extensions_of("api", "connect-proxy", {("service-defaults", "api"): entry})
+    assert (provider.service, provider.is_grpc) == ("authz", True)
 
 
 async def test_a_stored_extension_that_is_invalid_denies(autojump_clock):

@@ -1,9 +1,11 @@
 """Resources and intentions that do not take effect as written are reported."""
 
+import json
+
 import pytest
 from msgspec.structs import replace
 
-from agent.analysis.policy_findings import PolicyChecks
+from agent.analysis.checks.policies import PolicyChecks
 from agent.definitions.resources import read_resources
 from agent.gossip.security_tags import INTENTIONS_TAG
 from agent.gossip.servers import VERSION_TAG
@@ -15,6 +17,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.model.query import ReadOptions
 from mesh.resources.document import Document, entry_of
+from tests.support.resources.ext_authz import checked_route, custom, extension, external_auth
 from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, selector, stored
 from tests.support.state.state_backend import MemoryBackend
 
@@ -104,6 +107,30 @@ async def test_every_older_agent_that_misreads_a_newer_form_is_named(scope, rule
     found = await findings(backend, tags={VERSION_TAG: "1"})
     assert found["older-agent"].startswith("the older agent on n1 (api) cannot read it")
     assert "older-agent" not in await findings(backend)
+
+
+@pytest.mark.parametrize(
+    ("written", "effect"),
+    [
+        (custom(), "denies the calls that the policy matches"),
+        (checked_route(external_auth()), "responds with 500"),
+        (extension(), "ignores builtin/ext-authz"),
+        (extension("global"), "ignores builtin/ext-authz"),
+    ],
+)
+async def test_an_older_agent_that_cannot_ask_a_provider_is_named(written, effect):
+    proposed, older = entries(json.dumps(written)), CURRENT | {VERSION_TAG: "0.3.0"}
+    backend = await cluster(protocol="http")
+    assert await findings(backend, *proposed) == {}
+    assert effect in (await findings(backend, *proposed, tags=older))["older-agent"]
+    assert "allows requests unchecked" in (await findings(backend, *proposed, tags={}))["older-agent"]
+    notes = await PolicyChecks(lambda: {"n1": older}).of_resources(backend, proposed, proposed, ReadOptions())
+    assert [one.code for one in notes] == ["older-agent"]
+
+
+async def test_a_tcp_service_that_an_extension_closes_is_named():
+    backend = await cluster(*entries(json.dumps(extension())), protocol="tcp")
+    assert list(await findings(backend)) == ["needs-http"]
 
 
 async def test_an_older_agent_is_named_beside_an_invalid_resource():

@@ -7,12 +7,13 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from agent.analysis.caller_findings import KnownCallers, matched_by_name
-from agent.analysis.envoy_notes import envoy_notes, has_conditions
-from agent.analysis.findings import Finding, some_names
-from agent.analysis.ignored_settings import ignored_settings
+from agent.analysis.checks.callers import KnownCallers, matched_by_name
+from agent.analysis.checks.envoy import envoy_notes, has_conditions
+from agent.analysis.checks.ext_authz import asks_provider, unasked_providers
+from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.ignored_settings import ignored_settings
+from agent.analysis.checks.upgrades import ignored_addresses, limits_addresses, pending_limits, upgrade_problems
 from agent.analysis.located import Located
-from agent.analysis.upgrade_findings import ignored_addresses, limits_addresses, pending_limits, upgrade_problems
 from agent.analysis.workloads import MemberTags, Workload, Workloads
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
@@ -62,13 +63,16 @@ class PolicyChecks:
         resources = tuple(resources)
         conditional = list(filter(has_conditions, resources))
         checked = [one for one in resources if one.kind == RESOURCE and one.name.split("/")[0] in SELECTING_KINDS]
-        if not (checked or conditional or any(map(limits_addresses, resources))):
+        if not (checked or conditional or any(limits_addresses(one) or asks_provider(one) for one in resources)):
             return ()
         proposed = tuple(proposed)
         stored, workloads = await self._read(backend, proposed, options)
         sources = await self._sources(backend, proposed, options)
         notes = (note for one in conditional for note in envoy_notes(one, workloads))
-        ignored = ignored_addresses(resources, workloads, self._members())
+        members = self._members()
+        ignored = chain(
+            ignored_addresses(resources, workloads, members), unasked_providers(resources, workloads, members)
+        )
         return await computed(
             stored, lambda: (*_of_resources(checked, workloads, sources), *notes, *ignored), rows=len(workloads.all)
         )
@@ -89,6 +93,7 @@ class PolicyChecks:
                 *_of_intentions(intentions, workloads),
                 *pending_limits(stored, workloads, members),
                 *ignored_addresses(stored.values(), workloads, members),
+                *unasked_providers(stored.values(), workloads, members),
                 *ignored_settings(entries.values(), workloads.proxies),
             ),
             rows=len(workloads.all),
@@ -153,7 +158,7 @@ def _of_resources(
         else:
             found = list(_of_valid(document, workloads, callers, sources)) if document.kind in SELECTING_KINDS else []
             found += upgrade_problems(document)
-        yield from (Finding(code, subject, text, advice) for code, text, advice in found)
+        yield from (config_finding(code, subject, text, advice) for code, text, advice in found)
 
 
 _Problem = tuple[str, str, str]  # code, text and advice
@@ -220,7 +225,7 @@ def _of_valid(
         yield "not-checked", text, "use a token with service:read and node:read on every name"
     if document.kind in SECURITY_KINDS:
         yield from _of_protocols(own, selected, workloads)
-    if document.kind != "Telemetry" and not document.dry_run:
+    if document.kind != "Telemetry" and not document.dry_run and not any(one.provider for one in own.policies):
         yield from _of_older_agents(document, selected, workloads)
 
 
@@ -309,8 +314,6 @@ def _of_older_agents(document: Document, selected: Sequence[Workload], workloads
     if document.kind != "AuthorizationPolicy" or not has_newer_forms(document):
         is_stricter = document.kind == "AuthorizationPolicy" and older_spec(document.spec) is not None
         stricter = "cannot read all of its conditions on callers, and denies the calls that depend on them"
-        if document.spec.get("action") == "CUSTOM":
-            is_stricter, stricter = True, "cannot ask a provider, and denies the calls that the policy matches"
         return _older_agents(selected, stricter if is_stricter else "may not enforce it as written")
     # Such an agent keeps only the selector of the policy, so targetRefs no longer limit it within the namespace.
     reached = workloads.selected_by(replace(document, spec={"selector": document.spec.get("selector")}))
@@ -338,7 +341,7 @@ def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Ite
         if rule.permissions and (closed := set(named)):
             text = f"the protocol of {some_names(closed)} is not http, so its permissions or JWT deny every connection"
             advice = "set Protocol to http in the service-defaults, and no other protocol in the registration"
-            yield Finding("needs-http", f"{rule.source} => {rule.destination}", text, advice)
+            yield config_finding("needs-http", f"{rule.source} => {rule.destination}", text, advice)
     hosts = set(map(fold, chain.from_iterable(one.names for one in everything.outside)))
     external = [rule for rule in intentions if fold(rule.destination) in hosts]
     ignoring: dict[str, set[str]] = {}
@@ -348,4 +351,6 @@ def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Ite
                 subject = f"{denying.source} => {denying.destination}"
                 ignoring.setdefault(subject, set()).add(f"{one.node} ({one.service})")
     for subject, nodes in ignoring.items():
-        yield Finding("older-agent", subject, f"the older agent on {some_names(nodes)} ignores it", "upgrade the agent")
+        yield config_finding(
+            "older-agent", subject, f"the older agent on {some_names(nodes)} ignores it", "upgrade the agent"
+        )

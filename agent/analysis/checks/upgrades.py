@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.analysis.findings import Finding, some_names
-from agent.analysis.ignored_settings import is_about_no_effect
+from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.ignored_settings import is_about_no_effect
 from agent.analysis.workloads import MemberTags, Workloads
 from agent.config.documents import read_yaml
 from agent.definitions.resources import read_resources
@@ -29,14 +29,13 @@ from mesh.traffic.mesh_tls import mesh_tls_of
 
 _OUTDATED = "outdated-resource"
 _CORRECT = "correct it and apply it again"
-_WITHOUT_LIMITS = ("0.1.", "0.2.", "0.3.")  # the releases that ignore them
 
 
 def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
     """Yield the TLS and header limits that agents still ignore, and that can cut clients once those are upgraded."""
     nodes: dict[str, set[str]] = {}
     for one in workloads.all:
-        if _ignores_limits(one.node, members):
+        if is_before_0_4(one.node, members):
             nodes.setdefault(fold(one.service), set()).add(one.node)
     tls = mesh_tls_of(MeshEntry.of(stored.get(MESH_ENTRY)))
     if nodes and (tls.incoming, tls.outgoing) != (TlsOptions(), TlsOptions()):
@@ -45,7 +44,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
             f"TLS takes effect when you upgrade {some_names(set[str]().union(*nodes.values()))}. Clients and servers "
             f"that are not proxies of this cluster{native} then need one of its versions and cipher suites"
         )
-        yield Finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
+        yield config_finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
     for service, older in sorted(nodes.items()):
         limit_kb = ServiceDefaults.of(stored.get(("service-defaults", service))).max_request_headers_kb
         if 0 < limit_kb * 1024 < HEAD_BYTES_MAX:
@@ -53,13 +52,14 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
                 f"MaxRequestHeadersKB takes effect when you upgrade {some_names(older)}. Requests with more than "
                 f"{limit_kb} KiB of headers then get 431"
             )
-            yield Finding(
+            yield config_finding(
                 "changed-meaning", f"service-defaults {service}", text, "check its callers, or raise the limit"
             )
 
 
-def _ignores_limits(node: str, members: MemberTags) -> bool:
-    return node in members and members[node].get(VERSION_TAG, "0.1.").startswith(_WITHOUT_LIMITS)
+def is_before_0_4(node: str, members: MemberTags) -> bool:
+    """Return whether a node's agent is of a release that ignores these limits, and has no external authorization."""
+    return node in members and members[node].get(VERSION_TAG, "0.1.").startswith(("0.1.", "0.2.", "0.3."))
 
 
 def limits_addresses(entry: ConfigEntry) -> bool:
@@ -71,10 +71,10 @@ def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, memb
     """Yield the terminating gateways with `AllowedAddresses` that run on agents which ignore them."""
     for entry in filter(limits_addresses, entries):
         nodes = (node for node, name in workloads.terminating if name == fold(entry.name))
-        if older := {node for node in nodes if _ignores_limits(node, members)}:
+        if older := {node for node in nodes if is_before_0_4(node, members)}:
             text = f"the older agent on {some_names(older)} ignores AllowedAddresses, and connects to any address"
             advice = "upgrade the agent, or stop the gateway there"
-            yield Finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
+            yield config_finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
 
 
 def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:
