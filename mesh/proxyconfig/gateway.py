@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
-from mesh.filters.ext_authz.render import provider_labels, with_providers
+from mesh.filters.ext_authz.render import grpc_targets, provider_labels, with_providers
 from mesh.gateways.compiler import GatewayCompiler, served_by, serves
 from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, admitted
 from mesh.gateways.hostnames import ANY_HOST
@@ -245,7 +245,10 @@ def _routes(name: str, group: Group, former: _Routes | None, shifts: Mapping[str
         for backend in backends if listener.policies else ():
             if (policy := listener.policies.get(backend.target)) is not None:
                 backends[backend] = TargetOptions(options.is_http, gateway.missing_status, policy)
-    return _Routes(hosts, RouteTable(tuple([one.host for one in hosts.values()]), name), tcp, backends)
+    table = RouteTable(tuple([one.host for one in hosts.values()]), name)
+    if over_grpc := grpc_targets(table):
+        backends |= {one: backends[one]._replace(is_grpc=True) for one in backends if one.name in over_grpc}
+    return _Routes(hosts, table, tcp, backends)
 
 
 def _has_mesh_tls(group: Group) -> bool:

@@ -77,7 +77,7 @@ def _routed(given: Rule, shifts: Mapping[str, Shift]) -> _Routed:
     action, targets = rule.action, rule.action.targets if isinstance(rule.action, Forward) else ()
     if isinstance(action, Forward):
         action = replace(action, targets=_renamed(targets))
-    named = replace(rule, action=action).with_side_targets(lambda target, port: Backend(target, port).name)
+    named = replace(rule, action=action).with_side_targets(lambda target, port: (Backend(target, port).name, 0))
     return _Routed(given, named, tuple(_backends((*targets, *rule.side_targets))))
 
 
@@ -122,6 +122,7 @@ class TargetOptions(NamedTuple):
     is_http: bool
     missing_status: int
     policy: TargetPolicy | None
+    is_grpc: bool = False  # use HTTP/2, whichever protocol the service declares
 
 
 class _Rendered(NamedTuple):
@@ -241,7 +242,8 @@ class GatewayTargets:
         is_declared = bool(declared_namespace(self._config.entries.get((DECLARING_KIND, fold(chain.service)))))
         is_missing = not exists and not is_declared and not target.spans_clusters and target.unavailable_status == 503
         status = options.missing_status if is_missing else target.unavailable_status
-        return replace(target, name=backend.name, unavailable_status=status)
+        http2 = "always" if options.is_grpc else target.http2
+        return replace(target, name=backend.name, unavailable_status=status, http2=http2)
 
 
 def _overridden(own: TargetPolicy, wanted: TargetPolicy) -> TargetPolicy:

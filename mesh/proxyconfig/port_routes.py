@@ -119,7 +119,7 @@ class ChainPorts:
             action = rule.action
             if isinstance(action, Forward):
                 action = replace(action, targets=renamed(action.targets))
-            return replace(rule, action=action).with_side_targets(name_of)
+            return replace(rule, action=action).with_side_targets(lambda name, port: (name_of(name, port), 0))
 
         table, tcp_rules = RouteTable(), tuple[TcpRule, ...]()
         if is_http_like(protocol):

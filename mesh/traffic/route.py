@@ -112,20 +112,21 @@ class Rule(msgspec.Struct, frozen=True):
         """The settings of the rule's filters that call a `target` at a `port`."""
         return self.mirrors if self.ext_authz is None else (*self.mirrors, self.ext_authz)
 
-    def with_side_targets(self, name_of: Callable[[str, int], str]) -> "Rule":
-        """Return the rule with a name for each target and port of its filters."""
+    def with_side_targets(self, renamed: Callable[[str, int], tuple[str, int]]) -> "Rule":
+        """Return the rule with another target and port for each of those."""
         if not self.side_targets:
             return self
-        mirrors, check = tuple(_at(one, name_of) for one in self.mirrors), self.ext_authz
-        return replace(self, mirrors=mirrors, ext_authz=None if check is None else _at(check, name_of))
+        mirrors, check = tuple(_at(one, renamed) for one in self.mirrors), self.ext_authz
+        return replace(self, mirrors=mirrors, ext_authz=None if check is None else _at(check, renamed))
 
 
 SideTarget = Mirror | ExtAuthzProvider
 _SideT = TypeVar("_SideT", Mirror, ExtAuthzProvider)
 
 
-def _at(settings: _SideT, name_of: Callable[[str, int], str]) -> _SideT:
-    return replace(settings, target=name_of(settings.target, settings.port), port=0)
+def _at(settings: _SideT, renamed: Callable[[str, int], tuple[str, int]]) -> _SideT:
+    target, port = renamed(settings.target, settings.port)
+    return replace(settings, target=target, port=port)
 
 
 class VirtualHost(msgspec.Struct, frozen=True):

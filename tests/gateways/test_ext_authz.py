@@ -81,7 +81,7 @@ def mesh(tmp_path_factory, proxies):
         mesh.gateway("edge")
         mesh.gateway("ingress", **SELECTOR)
         mesh.apply(HTTP, gateway(), routes("api", ["*"], to("api", prefix("/admin"), prefix("/public"))))
-        mesh.apply(gateway_api.gateway(), {"Kind": "service-defaults", "Name": "authz", "Protocol": "grpc"})
+        mesh.apply(gateway_api.gateway())
         mesh.wait(path="/public")
         for name in ("edge", "ingress"):
             proxies.start_gateway(mesh.agent, name)

@@ -71,9 +71,10 @@ def rule_settings(builder: Builder, config: ListenerConfig, rule: Rule, clusters
     skipped = [one for one in _providers(config) if one.after_routing] if rule.skips_ext_authz else []
     settings = {_filter_name(one): typed(f"{_EXT_AUTHZ}PerRoute", {"disabled": True}) for one in skipped}
     if (provider := rule.ext_authz) is not None:
-        found = clusters[provider.target]
-        fields = _check(builder, provider, found.grpc_cluster if provider.is_grpc else found.cluster)
-        run = {"typed_config": extension("ext_authz", _EXT_AUTHZ, fields)}
+        target, cluster, _for_grpc = clusters[provider.target]
+        if provider.is_grpc:  # a check has no caller whose protocol the cluster could follow
+            cluster = add_cluster(builder, replace(target, http2="always"), _without_routes(config))
+        run = {"typed_config": extension("ext_authz", _EXT_AUTHZ, _check(builder, provider, cluster))}
         action = extension("ext_authz", "filters.http.composite.v3.ExecuteFilterAction", run)
         matcher = {"xds_matcher": {"on_no_match": {"action": action}}}
         settings[_OF_RULES] = typed("common.matching.v3.ExtensionWithMatcherPerRoute", matcher)
@@ -113,10 +114,15 @@ def _filter_name(provider: ExtAuthzProvider) -> str:
     return f"mesh.ext_authz.{provider.name}"
 
 
+def _without_routes(config: ListenerConfig) -> ListenerConfig:
+    """Return a listener as the clusters of its providers see it."""
+    return replace(config, router=replace(config.router, to_application=False, routes=RouteTable()))
+
+
 def _listener_filter(builder: Builder, provider: ExtAuthzProvider, config: ListenerConfig) -> Json:
     target = next(one for one in config.router.filter_targets if one.name == provider.target)
-    outbound = replace(config, router=replace(config.router, to_application=False, routes=RouteTable()))
-    fields, mark = _check(builder, provider, add_cluster(builder, target, outbound)), is_checked(provider.name)
+    fields = _check(builder, provider, add_cluster(builder, target, _without_routes(config)))
+    mark = is_checked(provider.name)
     assert isinstance(mark, dict)
     fields |= present(filter_enabled_metadata=mark["metadata"], clear_route_cache=not provider.after_routing)
     return extension(_filter_name(provider), _EXT_AUTHZ, fields)

@@ -17,6 +17,7 @@ from mesh.proxyconfig.upstreams import UpstreamRender
 from mesh.proxyconfig.validation import check_target
 from mesh.resources.names import is_external_host, reference, service_of, spellings
 from mesh.traffic.external_hosts import host_label
+from mesh.traffic.route import RouteTable
 
 _DENIED = "so the requests for it are denied"
 
@@ -28,6 +29,12 @@ def _asked(workload: WorkloadConfig) -> list[str]:
 def provider_labels(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[str]:
     """Yield the targets that a gateway must resolve for its providers."""
     return (_label(one, config) for one in workload.ext_authz if one.service)
+
+
+def grpc_targets(table: RouteTable) -> set[str]:
+    """Return the targets that a table's rules ask over gRPC."""
+    asked = (rule.ext_authz for host in table.hosts for rule in host.rules)
+    return {one.target for one in asked if one is not None and one.is_grpc}
 
 
 def _label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:

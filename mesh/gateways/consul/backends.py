@@ -144,10 +144,7 @@ def _gateway_name(service: str, chain: Chain, target: ChainTarget) -> str:
 def _renamed(rule: Rule, names: Mapping[str, str]) -> Rule:
     if all(name == other for name, other in names.items()):
         return rule
-    if rule.ext_authz is not None:
-        rule = replace(rule, ext_authz=replace(rule.ext_authz, target=names[rule.ext_authz.target]))
-    if not isinstance(rule.action, Forward):
-        return rule
-    targets = tuple(replace(one, target=names[one.target]) for one in rule.action.targets)
-    mirrors = tuple(replace(one, target=names[one.target]) for one in rule.mirrors)
-    return replace(rule, action=replace(rule.action, targets=targets), mirrors=mirrors)
+    if isinstance(rule.action, Forward):
+        targets = tuple(replace(one, target=names[one.target]) for one in rule.action.targets)
+        rule = replace(rule, action=replace(rule.action, targets=targets))
+    return rule.with_side_targets(lambda target, port: (names[target], port))

@@ -18,6 +18,7 @@ from mesh.filters.ext_authz.consul import extensions_of
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.listener import listener_config
+from mesh.traffic.neutral import service_traffic
 from tests.support.credentials import issuers
 from tests.support.host.needs import needs_history
 from tests.support.resources.ext_authz import AUTHZ, checked_route, custom, extension, external_auth, providers
@@ -99,14 +100,17 @@ def with_body(limit, **more):
     return providers(includeRequestBodyInCheck=body, includeRequestHeadersInCheck=["x-*"])
 
 
+@pytest.mark.parametrize("http2", [False, True])
 @pytest.mark.parametrize("limit", [4, 2**20])
-async def test_the_check_has_the_body_up_to_the_limit(autojump_clock, limit):
+async def test_the_check_has_the_body_up_to_the_limit(autojump_clock, limit, http2):
+    traffic = {"Kind": "service-traffic", "Name": "api", "Traffic": {"targets": {"api": {"http2": http2}}}}
+
     async def bodies(length):
         sent = {"x-envoy-auth-partial-body": "forged"}
         check, request = (await mesh.request(headers=sent, method="POST", body="x" * length)).received
         return len(check.body), check.headers.get("x-envoy-auth-partial-body"), len(request.body)
 
-    async with running(HTTP, with_body(limit, allowPartialMessage=True), custom()) as mesh:
+    async with running(HTTP, traffic, with_body(limit, allowPartialMessage=True), custom()) as mesh:
         assert await bodies(0) == (0, None, 0)
         assert await bodies(limit) == (limit, "false", limit)
         assert await bodies(limit * 3) == (limit, "true", limit * 3)
@@ -159,6 +163,12 @@ async def test_a_rule_asks_its_provider_in_the_callers_sidecar(autojump_clock):
             assert outcome(await mesh.request("/admin")) == (status, ["authz"])
         await mesh.remove("authz")
         assert outcome(await mesh.request("/admin")) == (403, [])
+
+
+async def test_a_rules_provider_need_not_have_the_protocol_of_its_backends(autojump_clock):
+    tcp = {"Kind": "service-defaults", "Name": "authz", "Protocol": "tcp"}
+    async with running(checked_route(external_auth()), tcp) as mesh:
+        assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
 
 
 async def test_a_rule_asks_after_cors_and_before_it_mirrors_or_redirects(autojump_clock):
@@ -443,3 +453,9 @@ async def test_invalid_settings_are_rejected(autojump_clock, invalid, error):
     async with manifest_mesh() as mesh:
         with pytest.raises(ConfigError, match=error):
             await mesh.apply(invalid)
+
+
+def test_a_service_traffic_entry_cannot_set_a_rules_checks():
+    rule = {"action": {"type": "DirectResponse", "status": 200}, "skips_ext_authz": True}
+    with pytest.raises(ConfigError, match="unknown field 'skips_ext_authz'"):
+        service_traffic(ConfigEntry("service-traffic", "api", {"Traffic": {"routes": {"hosts": [{"rules": [rule]}]}}}))

@@ -22,7 +22,8 @@ class Cluster:
         self.write(*bodies)
 
     def write(self, *bodies: object) -> None:
-        self._entries.update(((entry.kind, entry.name), entry) for entry in map(config_entry, bodies))
+        entries = (one if isinstance(one, ConfigEntry) else config_entry(one) for one in bodies)
+        self._entries.update(((entry.kind, entry.name), entry) for entry in entries)
         self.config = self._configs.compile(self._entries)
 
     @property
