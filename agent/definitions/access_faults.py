@@ -19,7 +19,10 @@ _CONSUL_KINDS = (
 )  # fmt: skip
 _KINDS = tuple(kind.lower() for kind in (*SECURITY_KINDS, "Sidecar", SERVICE_INTENTIONS, JWT_PROVIDER, *_CONSUL_KINDS))
 # Fields of the mesh settings, of config entries and of routes, in lower case and without underscores.
-_FIELDS = ("outboundtrafficpolicy", "mutualtlsmode", "meshdestinationsonly", "requestnormalization", "externalauth")
+_FIELDS = (
+    "outboundtrafficpolicy", "mutualtlsmode", "meshdestinationsonly", "requestnormalization", "externalauth",
+    "extauthz",
+)  # fmt: skip
 DENYING_EXTENSIONS: Final = ("builtin/ext-authz", "builtin/ext-proc", "builtin/lua", "builtin/wasm")
 _HARMLESS = ("spec.ingress", "spec.inboundConnectionPool")  # Sidecar fields that do not control access
 

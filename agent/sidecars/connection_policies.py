@@ -11,6 +11,7 @@ from mesh.authz import Policy
 from mesh.authz.verdict import Verdict
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
+from mesh.filters.ext_authz.delegation import enforcing_providers
 from mesh.model.catalog import Service
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.query import AnswerT, Asks, ListConfigEntries, ReadOptions
@@ -50,8 +51,8 @@ class ConnectionPolicies:
             workload = config.workload(target, labels)
             if workload.must_verify_tokens:
                 return _NEEDS_JWT
-            rules = workload.rules((), port=port, default_allow=True)
-            policy = Policy(rules, default_allow=True, service=target, audit=audit)
+            rules, audits = enforcing_providers(workload.rules((), port=port, default_allow=True), audit=audit)
+            policy = Policy(rules, default_allow=True, service=target, audit=audits)
             for verdict in map(policy.connection, callers):
                 if not verdict.allowed:
                     return verdict

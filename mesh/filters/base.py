@@ -51,6 +51,9 @@ class Callouts(Protocol):
     def spiffe_id(self) -> str: ...
     def unix_time(self) -> float: ...
 
+    def client_cert(self, call: "Call") -> Headers:
+        """Return the x-forwarded-client-cert header that the request's target will get, if any."""
+
     def send(
         self, target: str, head: RequestHead, body: bytes, timeout_s: float, done: Callable[[Outcome], None]
     ) -> Pending:

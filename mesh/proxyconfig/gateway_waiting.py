@@ -2,15 +2,16 @@
 
 Such a backend would have no endpoints, and its requests would fail although they are about to work. Its target and the
 rules that lead to it therefore stay as they were, and a new rule is left out. All other changes take effect.
+A rule with a new authorization check responds with 503 instead, or other rules would forward its requests unchecked.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import FilterChain, SidecarConfig
-from mesh.traffic.route import Forward, Rule, SideTarget, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, Rule, SideTarget, WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 
 RuleT = TypeVar("RuleT", Rule, TcpRule)
@@ -66,10 +67,18 @@ def _rules(wanted: tuple[RuleT, ...], former: Sequence[RuleT], missing: set[str]
     for rule in wanted:
         if missing.isdisjoint(_targets(rule)):
             rules.append(rule)
-        elif (old := earlier.pop(rule.name, None)) is not None:
+            continue
+        old = earlier.pop(rule.name, None)
+        if isinstance(rule, Rule) and rule.ext_authz is not None and not _checks_alike(rule, old):
+            rules.append(cast("RuleT", Rule(DirectResponse(503), rule.name, rule.matches)))
+        elif old is not None:
             rules.append(old)
             kept.update(_targets(old))
     return tuple(rules)
+
+
+def _checks_alike(rule: Rule, old: Rule | TcpRule | None) -> bool:
+    return isinstance(old, Rule) and (old.ext_authz, old.matches) == (rule.ext_authz, rule.matches)
 
 
 def _targets(rule: Rule | TcpRule) -> Iterator[str]:

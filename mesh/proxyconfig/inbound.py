@@ -11,6 +11,7 @@ from mesh.authz.peers import with_peers
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import MESH_ENTRY, WorkloadConfig
 from mesh.errors import ConfigError
+from mesh.filters.ext_authz.delegation import enforcing_providers
 from mesh.http.path import EscapedSlashes, PathPolicy
 from mesh.jwt.rules import Provider
 from mesh.model.catalog import Proxy, ServicePort
@@ -91,6 +92,7 @@ def _port_listener(
     )
     rules = with_peers(rules, calling_peers(facts.remotes, service), default_allow=facts.host.default_allow)
     warnings.extend(rule_problems(rules, http=protocol == "http", service=proxy.destination_service_name))
+    rules, audit = enforcing_providers(rules, audit=facts.is_audit)
     return InboundListener(
         bind_address=bind[0],
         bind_port=bind[1],
@@ -102,7 +104,7 @@ def _port_listener(
         local_http2=needs_http2(spoken),
         intentions=rules,
         default_allow=facts.host.default_allow,
-        audit=facts.is_audit,
+        audit=audit,
         mtls=facts.workload.mtls_at(application_port).value,
         forward_client_cert=_forward_client_cert(facts, proxy, warnings),
         client_cert_fields=_client_cert_fields(facts, proxy, warnings),
@@ -259,7 +261,7 @@ def _rate_limits(service_defaults: ConfigEntry | None, warnings: list[str]) -> _
     One limit applies to each request: that of the first of `Routes` that matches its path, or else the instance's.
     """
     try:
-        limits = ServiceDefaults.of(service_defaults).rate_limits.checked().instance_level
+        limits = ServiceDefaults.of(service_defaults).rate_limits.checked(deep=False).instance_level
         rules = []
         for route in limits.routes:
             path = path_match_of(route)

@@ -33,7 +33,10 @@ class PlainTargets:
         self.reasons: dict[str, None] = {}
         outbound = tuple(map(self._listener, config.outbound))
         gateway = tuple(replace(one, chains=tuple(map(self._chain, one.chains))) for one in config.gateway)
-        called = tuple(self._targets(config.filter_targets))
+        called = tuple(
+            self._targets((one,), one.service if one.service == config.service else "")[0]
+            for one in config.filter_targets
+        )
         self.served = (
             replace(config, outbound=outbound, gateway=gateway, filter_targets=called) if self._changes else config
         )
@@ -49,7 +52,7 @@ class PlainTargets:
         return chain if self._changes == before else replace(chain, targets=tuple(targets))
 
     def _targets(self, targets: Sequence[TargetConfig], linked: str = "") -> list[TargetConfig]:
-        """`linked` is the service for which a terminating gateway has these targets."""
+        """`linked` is the service that chose these targets: one behind a terminating gateway, or a filter's own."""
         return [self._target(one, linked) if one.plain and one.endpoints else one for one in targets]
 
     def _target(self, target: TargetConfig, linked: str) -> TargetConfig:

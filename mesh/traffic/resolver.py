@@ -85,7 +85,8 @@ def outlier_detection_of(given: PassiveHealthCheck) -> OutlierDetection:
 
 def rate_limit_of(given: InstanceRateLimit | PathRateLimit) -> RateLimit | None:
     """Convert `RequestsPerSecond` and `RequestsMaxBurst` to a rate limit. Return None if no rate is set."""
-    rate = given.checked().requests_per_second
-    if not rate:
-        return None
-    return RateLimit(max(rate, given.requests_max_burst), rate, 1.0)
+    rate = given.requests_per_second
+    if not rate and given.problem and given.problem[0].endswith("RequestsMaxBurst"):
+        return None  # earlier releases stored an invalid burst that has no rate
+    burst = given.checked(deep=False).requests_max_burst
+    return RateLimit(max(rate, burst), rate, 1.0) if rate else None

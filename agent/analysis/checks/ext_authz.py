@@ -35,6 +35,10 @@ def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, memb
                     f"the protocol of {some_names(closed)} is not http, so {CONSUL_EXTENSION} denies every connection"
                 )
                 yield config_finding("needs-http", subject, text, "set Protocol to http, or remove the extension")
+            if not selected and (named := [one for one in workloads.all if fold(one.service) == fold(entry.name)]):
+                text = f"{CONSUL_EXTENSION} has no effect on {entry.name}, because its ProxyType selects other proxies"
+                kind = "api-gateway" if named[0].is_gateway else "connect-proxy"
+                yield config_finding("no-workload", subject, text, f"set ProxyType to {kind}")
         older = [one for one in selected if is_before_0_4(one.node, members)]
         for is_first, text in ((True, "ignores it, and allows requests unchecked"), (False, effect)):
             if hosts := {f"{one.node} ({one.service})" for one in older if (one.release == "first") == is_first}:
@@ -46,7 +50,7 @@ def _of_resource(document: Document, workloads: Workloads) -> tuple[Sequence[Wor
     """Return the proxies that may use a resource, and what an older agent does with it."""
     if document.kind == "AuthorizationPolicy":
         selected = () if document.dry_run else workloads.selected_by(document)
-        return selected, "cannot ask a provider, and denies the calls that the policy matches"
+        return selected, "cannot ask a provider, and denies the calls that the policy matches, except in audit mode"
     parents = {True: gateway_parents(document.table), False: service_parents(document.table)}
     selected = [one for one in workloads.all if parents[one.is_gateway]]
     return selected, "cannot ask a provider, and responds with 500 wherever it uses a rule with ExternalAuth"

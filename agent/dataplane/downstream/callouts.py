@@ -6,12 +6,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from agent.dataplane.downstream.http_accepted import HttpAccepted
+from agent.dataplane.downstream.request_headers import RequestHeaders
 from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.telemetry.mirrors import SideRequests
 from agent.dataplane.upstream.target import PooledTarget
-from mesh.filters.base import Outcome, Pending
+from mesh.filters.base import Call, Outcome, Pending
 from mesh.filters.mirror.filter import MirrorCaller
-from mesh.http.head import RequestHead, ResponseHead
+from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.proxy.client_cert_header import HEADER
 from mesh.proxy.http_exchange import Exchange, Plan
 
 BODY_BYTES_MAX: Final = 256 * 1024  # of a response; the rest is discarded
@@ -62,10 +65,23 @@ class _Callout(SideRequests):
 class ListenerCallouts:
     """The `Callouts` of one listener. `find_target` returns its targets by name."""
 
-    def __init__(self, reactor: Reactor, find_target: Callable[[str], PooledTarget | None], spiffe_id: str) -> None:
+    def __init__(
+        self,
+        reactor: Reactor,
+        find_target: Callable[[str], PooledTarget | None],
+        spiffe_id: str,
+        headers: RequestHeaders,
+    ) -> None:
+        self._headers = headers
         self.spiffe_id = spiffe_id
         self._reactor = reactor
         self._find_target = find_target
+
+    def client_cert(self, call: Call) -> Headers:
+        accepted = call.connection
+        assert isinstance(accepted, HttpAccepted)
+        headers = self._headers.with_client_cert(accepted, call.forwarded.headers)
+        return tuple([pair for pair in headers if pair[0] == HEADER])
 
     def unix_time(self) -> float:
         """Return the Unix time in seconds."""

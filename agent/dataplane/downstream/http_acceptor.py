@@ -32,11 +32,14 @@ from mesh.proxy.access_log.connection import refused_input
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.http_exchange import Exchange, Plan
 from mesh.proxy.interfaces import Caller, Timer
+from mesh.proxy.replies import Reply
 from mesh.proxy.route_matching import Route
 from mesh.proxyconfig.listener import ListenerConfig
 
 # How long a request in flight may continue after a policy change denies it. Equal to the default request timeout.
 REVOCATION_GRACE_S: Final = 15.0
+
+_PROVIDER_ADDED: Final = Reply(503, b"", "UAEX", (), "ext_authz_error")
 
 
 class HttpAcceptor(BaseAcceptor):
@@ -68,6 +71,7 @@ class HttpAcceptor(BaseAcceptor):
         self._path_policy = DEFAULT_POLICY
         self._default_authority = b""
         self._has_revocation_timer = False
+        self._provider_added_at = 0.0
 
     # ---- configuration
 
@@ -87,13 +91,19 @@ class HttpAcceptor(BaseAcceptor):
             for accepted in self.accepted:
                 if accepted.session is not None:
                     accepted.session.set_path_policy(self._path_policy)
+        providers = self._providers()
         super().update(config, identity)
-        self._callouts = ListenerCallouts(self.reactor, self.router.find, identity.spiffe_id)
+        if self._providers() - providers:
+            self._provider_added_at = self.reactor.now
+        self._callouts = ListenerCallouts(self.reactor, self.router.find, identity.spiffe_id, self._headers)
         self._filters = listener_filters(self.authorizer, self.router.bucket, self._callouts)
         self._final_filters, routing = {}, self.router.routing
         self._has_final_filters = bool(final_filters(self.authorizer, None, None)) or (
             routing is not None and routing.has_final_filters
         )
+
+    def _providers(self) -> set[str]:
+        return set() if self.authorizer is None else {one.provider.name for one in self.authorizer.ext_authz}
 
     def enforce_policy(self) -> None:
         """End denied WebSockets immediately, and other denied requests after `REVOCATION_GRACE_S`."""
@@ -223,6 +233,8 @@ class HttpAcceptor(BaseAcceptor):
         return self.reactor.call_at(self.reactor.now, resume) if pending is None else pending
 
     def _resume(self, accepted: HttpAccepted, call: Call, routed: Plan | None, exchange: Exchange) -> None:
+        if call.reply is None and call.now < self._provider_added_at:  # the new policy relies on a filter that it skips
+            call.reply, call.decision = _PROVIDER_ADDED, "denied: an authorization provider was added meanwhile"
         call.now = self.reactor.now
         if call.reply is None and run_filters(call.remaining, call):
             exchange.resume(self._routed(exchange.near, accepted, call, routed))

@@ -41,6 +41,14 @@ class RequestHeaders:
         self._honors_envoy_headers = config.honors_envoy_headers
         self._adds_expected_timeout = config.adds_timing_headers
 
+    def with_client_cert(self, accepted: HttpAccepted, headers: Headers) -> Headers:
+        """Return the headers with the x-forwarded-client-cert that the target gets, if any."""
+        if self._edit_client_cert is None:
+            return without(headers)
+        if not accepted.client_cert:
+            accepted.client_cert = self._tls.client_cert(accepted)
+        return self._edit_client_cert(headers, accepted.client_cert)
+
     def apply(
         self, accepted: HttpAccepted, plan: Plan, request: RequestHead
     ) -> tuple[RequestHead, Plan, TraceContext | None]:
@@ -51,9 +59,7 @@ class RequestHeaders:
             if name in _INSPECTED:
                 named[name] = value
         if self._edit_client_cert is not None:
-            if not accepted.client_cert:
-                accepted.client_cert = self._tls.client_cert(accepted)
-            headers = self._edit_client_cert(headers, accepted.client_cert)
+            headers = self.with_client_cert(accepted, headers)
         elif b"x-forwarded-client-cert" in named:
             headers = without(headers)
         stats = self._stats

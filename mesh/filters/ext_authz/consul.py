@@ -38,7 +38,7 @@ from mesh.traffic.route import Rule
 _LOOPBACK: Final = re.compile(r"(?:[a-z]+://)?(?:localhost|127\.0\.0\.1)?:([0-9]{1,5})")
 _GATEWAY: Final = "api-gateway"
 _EVERY_CALL: Final = PolicyRule((), (Permission("deny"),))
-_SERVICE: Final = re.compile(r"[^./*@\s]+")
+_SERVICE: Final = re.compile(r"[^./*@~\s]+")
 
 
 class _Settings(msgspec.Struct, frozen=True, rename="pascal", forbid_unknown_fields=True):

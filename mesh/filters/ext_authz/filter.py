@@ -18,6 +18,7 @@ from mesh.filters.headers.edits import PROTECTED, EditContext, compile_edits
 from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.names import ServiceRef
+from mesh.proxy.client_cert_header import HEADER as CLIENT_CERT
 from mesh.proxy.client_cert_header import without
 from mesh.proxy.replies import Reply
 
@@ -100,7 +101,9 @@ class ExtAuthzFilter(HttpFilter):
         assert callouts is not None, "only `explain` runs without them"
         if self._rejects_body(call, len(call.body)):
             return None
-        headers, body = self._checked.among(request.headers), call.body[: provider.body_bytes_max]
+        headers, body = self._checked.among(without(request.headers)), call.body[: provider.body_bytes_max]
+        if self._checked.has(CLIENT_CERT):
+            headers += callouts.client_cert(call)
         if body:
             headers += ((_PARTIAL_BODY, b"true" if len(body) < len(call.body) else b"false"),)
         scheme = b"http" if request.origin is None else request.header(b"x-forwarded-proto") or b"http"

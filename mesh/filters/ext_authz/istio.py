@@ -111,7 +111,7 @@ def _faults(given: Table) -> Iterator[Remark]:
     own = given.table(kind)
     if not _NAME.fullmatch(given.text("name")):
         yield Remark(("name",), "use lowercase letters, digits and `-`")
-    if not _is_host(own.text("service")):
+    if not _is_host(_host(own)):
         yield Remark((kind, "service"), "use a service's name, NAME.NAMESPACE.svc.cluster.local, or an external host")
     if not re.fullmatch("([45][0-9][0-9])?", own.text("statusOnError")):
         yield Remark((kind, "statusOnError"), "it must be from 400 to 599")
@@ -138,7 +138,7 @@ def _provider(given: Table) -> ExtAuthzProvider:
     return ExtAuthzProvider(
         given.text("name"),
         target_name(given.text("name")),
-        own.text("service"),
+        _host(own),
         own.integer("port"),
         _GRPC in given,
         own.duration_s("timeout") or TIMEOUT_S,
@@ -154,6 +154,11 @@ def _provider(given: Table) -> ExtAuthzProvider:
         allowed_headers=allowed,
         denied_headers=denied,
     )
+
+
+def _host(own: Table) -> str:
+    """Return the host in `[NAMESPACE/]HOST`. Istio uses the namespace only to choose among equal hosts."""
+    return own.text("service").split("/", 1)[-1]
 
 
 def _is_host(service: str) -> bool:

@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from mesh.authz.rules import SourceRule
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import WorkloadConfig
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz.delegation import has_provider
 from mesh.model.catalog import Upstream
 from mesh.names import ServiceRef, fold
-from mesh.proxy.sidecar_config import EndpointConfig, InboundListener, SidecarConfig, TargetConfig
+from mesh.proxy.sidecar_config import EndpointConfig, SidecarConfig, TargetConfig
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.upstreams import UpstreamRender
 from mesh.proxyconfig.validation import check_target
@@ -65,7 +65,7 @@ def with_providers(
     defined = {one.name: one for one in facts.workload.ext_authz}
     for name in _asked(facts.workload):
         try:
-            target = _target(defined, name, facts.config, target_of)
+            target = _target(defined, name, proxy.service, facts.config, target_of)
             if not target.plain and fold(target.service) == fold(proxy.service):
                 raise ConfigError("it is this service, and would have to authorize its own checks")
         except ConfigError as error:
@@ -81,6 +81,7 @@ def with_providers(
 def _target(
     defined: Mapping[str, ExtAuthzProvider],
     name: str,
+    own_service: str,
     config: EffectiveConfig,
     target_of: Callable[[str, int], TargetConfig | None],
 ) -> TargetConfig:
@@ -91,7 +92,8 @@ def _target(
         target = target_of(_label(provider, config), provider.port)
     else:
         endpoint = EndpointConfig(f"127.0.0.1:{provider.port}", "127.0.0.1", provider.port)
-        target = TargetConfig(provider.target, (), (endpoint,), plain=True)
+        owner = own_service if provider.name.startswith("service-defaults.") else ""  # the others are an operator's
+        target = TargetConfig(provider.target, (), (endpoint,), service=owner, plain=True)
     if target is None:
         raise ConfigError(f"{provider.service} is not registered, or its configuration is invalid")
     check_target(provider.service, target)
@@ -111,27 +113,9 @@ def with_sidecar_providers(sidecar: SidecarConfig, facts: SidecarFacts, warnings
     if sidecar.inbound is None or not _asked(facts.workload):
         return sidecar
     for port in sidecar.inbound.ports:
-        if port.protocol != "http" and _has_provider(port):
+        if port.protocol != "http" and has_provider(port.intentions):
             warnings.append(
                 f"external authorization needs protocol http, so the connections to port {port.local_port} that "
                 "could need a check are denied"
             )
-    default, *others = map(_enforcing, sidecar.inbound.ports)
-    inbound = replace(default, other_ports=tuple(others))
-    return with_providers(replace(sidecar, inbound=inbound), facts, target_of, warnings)
-
-
-def _has_provider(port: InboundListener) -> bool:
-    return any(policy.asks for rule in port.intentions for policy in rule.policies)
-
-
-def _enforcing(port: InboundListener) -> InboundListener:
-    """Move audit mode from a listener to its other rules, because it would also lift the denial for a provider."""
-
-    def audited(rule: SourceRule) -> SourceRule:
-        policies = tuple(one if one.provider else replace(one, dry_run=True) for one in rule.policies)
-        return replace(rule, audit=not policies, policies=policies)  # a worker that ignores them enforces this rule
-
-    if not (port.audit and _has_provider(port)):
-        return port
-    return replace(port, audit=False, intentions=tuple(map(audited, port.intentions)))
+    return with_providers(sidecar, facts, target_of, warnings)

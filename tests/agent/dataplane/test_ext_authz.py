@@ -220,6 +220,32 @@ async def test_a_request_whose_caller_has_left_is_not_forwarded(autojump_clock):
         assert mesh.apps["api"].connections == 0
 
 
+async def test_a_waiting_request_cannot_skip_a_provider_that_is_added(autojump_clock):
+    first = providers(timeout="60s")
+    both = {"extensionProviders": first["extensionProviders"] + providers(name="second")["extensionProviders"]}
+    async with running(HTTP, first, custom()) as mesh, trio.open_nursery() as nursery:
+        mesh.apps["authz"].delay_s = 10
+
+        async def add_provider():
+            await trio.sleep(1)
+            await mesh.apply(HTTP, both, custom(), custom(provider="second", name="second"))
+
+        nursery.start_soon(add_provider)
+        assert outcome(await mesh.request()) == (503, ["authz"])
+
+
+async def test_a_check_has_the_client_certificate_header_of_the_proxy(autojump_clock):
+    async with running(HTTP, providers(includeRequestHeadersInCheck=["x*"]), custom()) as mesh:
+        check, request = (await mesh.request(headers={"x-forwarded-client-cert": "forged"})).received
+    assert check.headers["x-forwarded-client-cert"] == request.headers["x-forwarded-client-cert"]
+    assert "/svc/web" in check.headers["x-forwarded-client-cert"]
+
+
+async def test_a_providers_host_can_have_istios_namespace_prefix(autojump_clock):
+    async with running(HTTP, providers(service="sso/authz.sso.svc.cluster.local"), custom(), namespace="sso") as mesh:
+        assert outcome(await mesh.request()) == (200, ["authz", "api"])
+
+
 async def test_other_policies_see_the_providers_headers_and_can_still_deny(autojump_clock):
     rules = [{"when": [{"key": "request.headers[x-user]", "values": ["ann"]}]}]
     only_ann = manifest("AuthorizationPolicy", {"selector": {"matchLabels": {"app": "api"}}, "rules": rules})
@@ -435,7 +461,8 @@ def changed(policy, **fields):
         (extension(WithRequestBody={"MaxRequestBytes": 2**20 + 1}), "MaxRequestBytes must be"),
         (extension(proxy_type="mesh-gateway"), "ProxyType"),
         (providers(name="A"), "lowercase"),
-        (providers(service="shop/authz"), "a service's name"),
+        (providers(service="shop/authz/a"), "a service's name"),
+        (extension(HttpService={"Target": {"Service": {"Name": "pay~example~com"}}}), "Service"),
         (providers(statusOnError="200"), "from 400 to 599"),
         (providers(timeout="0s"), "above 0"),
         (providers(pathPrefix="/a?b"), "must be a path"),

@@ -346,3 +346,8 @@ async def test_allowed_addresses_that_a_gateways_agent_ignores_are_reported_from
     assert [one.code for one in await checks.of_resources(backend, (entry,), (), ReadOptions())] == codes
     await backend.apply(EntriesApply(written=(entry,)))
     assert [one.code for one in await checks.of_all(backend)] == codes
+
+
+async def test_an_extension_whose_proxy_type_selects_no_proxy_of_its_service_is_named():
+    backend = await cluster(*entries(json.dumps(extension(proxy_type="api-gateway"))), protocol="http")
+    assert "ProxyType selects other proxies" in (await findings(backend))["no-workload"]

@@ -281,6 +281,8 @@ def test_a_request_is_under_the_limit_of_its_path_or_else_of_the_instance():
     inbound = of({"RequestsPerSecond": 5, "Routes": [{"PathPrefix": "/bulk", "RequestsPerSecond": 50}]})
     assert inbound.rate_limit is None
     assert [rule.rate_limit for rule in inbound.routes.hosts[0].rules] == [RateLimit(50, 50), RateLimit(5, 5)]
+    inbound = of({"RequestsMaxBurst": -1, "Routes": [{"PathPrefix": "/bulk", "RequestsPerSecond": 50}]})
+    assert [rule.rate_limit for rule in inbound.routes.hosts[0].rules] == [RateLimit(50, 50), None]
 
 
 def test_permissions_on_a_service_that_is_not_http_are_warned_about():

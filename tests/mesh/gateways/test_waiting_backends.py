@@ -1,8 +1,11 @@
 """A gateway's configuration while the instances of some backends have not arrived."""
 
+from msgspec.structs import replace
+
+from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.proxy.sidecar_config import EndpointConfig, FilterChain, GatewayListener, SidecarConfig, TargetConfig
 from mesh.proxyconfig.gateway_waiting import without_waiting
-from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 
 
@@ -49,3 +52,15 @@ def test_a_backend_that_is_redirected_keeps_its_endpoints_meanwhile():
 def test_a_new_host_does_not_hide_a_wildcard_host_before_it_has_a_rule():
     wanted = config({"a.example": {"r": "cart"}, "*.example": {"all": "web"}}, empty=["cart"])
     assert served(wanted, None, "cart") == {"*.example": {"all": "web"}}
+
+
+def test_a_rule_with_a_new_check_responds_with_503_meanwhile():
+    former, wanted = config({"a": {"admin": "web"}}), config({"a": {"admin": "v2"}}, empty=["v2"])
+    [listener], provider = wanted.gateway, ExtAuthzProvider("auth", "v2", "authz", 80, is_grpc=False)
+    [chain] = listener.chains
+    [host] = chain.routes.hosts
+    host = replace(host, rules=(replace(host.rules[0], ext_authz=provider),))
+    wanted = replace(wanted, gateway=(replace(listener, chains=(replace(chain, routes=RouteTable((host,))),)),))
+    for before in (former, None):
+        [host] = without_waiting(wanted, before, ["v2"]).gateway[0].chains[0].routes.hosts
+        assert [rule.action for rule in host.rules] == [DirectResponse(503)]
