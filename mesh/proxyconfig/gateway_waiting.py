@@ -6,7 +6,7 @@ A rule with a new authorization check responds with 503 instead, or other rules 
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TypeVar, cast
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -70,7 +70,8 @@ def _rules(wanted: tuple[RuleT, ...], former: Sequence[RuleT], missing: set[str]
             continue
         old = earlier.pop(rule.name, None)
         if isinstance(rule, Rule) and rule.ext_authz is not None and not _checks_alike(rule, old):
-            rules.append(cast("RuleT", Rule(DirectResponse(503), rule.name, rule.matches)))
+            unavailable: Any = Rule(DirectResponse(503), rule.name, rule.matches)
+            rules.append(unavailable)
         elif old is not None:
             rules.append(old)
             kept.update(_targets(old))

@@ -235,10 +235,16 @@ async def test_a_waiting_request_cannot_skip_a_provider_that_is_added(autojump_c
 
 
 async def test_a_check_has_the_client_certificate_header_of_the_proxy(autojump_clock):
-    async with running(HTTP, providers(includeRequestHeadersInCheck=["x*"]), custom()) as mesh:
-        check, request = (await mesh.request(headers={"x-forwarded-client-cert": "forged"})).received
-    assert check.headers["x-forwarded-client-cert"] == request.headers["x-forwarded-client-cert"]
-    assert "/svc/web" in check.headers["x-forwarded-client-cert"]
+    checks = []
+    local = Application("local", "127.0.0.1", 0, checks)
+    target = {"URI": f"localhost:{local.listener.getsockname()[1]}"}
+    service = {"Target": target, "AuthorizationRequest": {"AllowedHeaders": [{"Prefix": "x-"}]}}
+    async with running(extension(HttpService=service)) as mesh, trio.open_nursery() as nursery:
+        nursery.start_soon(local.run)
+        [request] = (await mesh.request(headers={"x-forwarded-client-cert": "forged"})).received
+        local.scope.cancel()
+    assert checks[0].headers["x-forwarded-client-cert"] == request.headers["x-forwarded-client-cert"]
+    assert request.headers["x-forwarded-client-cert"].endswith("/svc/web")
 
 
 async def test_a_providers_host_can_have_istios_namespace_prefix(autojump_clock):
