@@ -50,7 +50,7 @@ async def failed_start(capsys, settings: AgentConfig) -> str:
 
 
 @pytest.mark.parametrize("key", ["http", "server", "serf_lan"])
-async def test_a_port_in_use_is_one_line_naming_key_and_address_and_no_member_hears_of_the_agent(capsys, caplog, key):
+async def test_a_port_in_use_gives_a_one_line_error_before_the_agent_joins(capsys, caplog, key):
     caplog.set_level("INFO")
     settings = config()
     port = getattr(settings.ports, key)
@@ -62,13 +62,13 @@ async def test_a_port_in_use_is_one_line_naming_key_and_address_and_no_member_he
         assert "MemberJoined" not in caplog.text
 
 
-async def test_an_unusable_data_dir_is_one_line_naming_it(capsys, tmp_path):
+async def test_an_unusable_data_dir_gives_a_one_line_error_that_names_it(capsys, tmp_path):
     (tmp_path / "file").write_text("")
     line = await failed_start(capsys, config(data_dir=str(tmp_path / "file" / "data")))
     assert str(tmp_path / "file" / "data") in line
 
 
-async def test_a_data_dir_of_another_agent_is_one_line_naming_its_process(capsys, tmp_path):
+async def test_a_data_dir_in_use_gives_a_one_line_error_that_names_its_process(capsys, tmp_path):
     with locked_data_dir(str(tmp_path)):
         line = await failed_start(capsys, config(data_dir=str(tmp_path)))
     assert f"another agent (process {os.getpid()} on {socket.gethostname()})" in line
@@ -86,14 +86,14 @@ async def test_a_damaged_raft_log_stops_the_start_naming_the_file(capsys, tmp_pa
     assert not scope.cancelled_caught
 
 
-async def test_an_address_nobody_answers_at_ends_a_start_that_must_join(capsys):
+async def test_an_unreachable_start_join_address_fails_the_start(capsys):
     (port,) = free_ports(1)
     line = await failed_start(capsys, config(start_join=(f"127.0.0.1:{port}",)))
     assert "start_join" in line
     assert f"127.0.0.1:{port}" in line
 
 
-async def test_a_false_assertion_in_the_state_stops_the_agent_with_its_reason(capfd, monkeypatch):
+async def test_a_failed_assertion_in_the_state_stops_the_agent_with_its_reason(capfd, monkeypatch):
     def broken(self, index, data):
         raise AssertionError("the state is not what it was")
 
@@ -106,7 +106,7 @@ async def test_a_false_assertion_in_the_state_stops_the_agent_with_its_reason(ca
     assert "Traceback" in captured.out
 
 
-async def test_a_reload_that_is_asked_for_during_the_start_waits_for_its_end(monkeypatch):
+async def test_a_reload_during_startup_waits_until_startup_ends(monkeypatch):
     run, reloaded = Host.run, []
 
     async def hang_up_and_run(self, *, task_status):
@@ -151,7 +151,7 @@ async def test_an_agent_stops_within_ten_seconds_even_if_a_step_hangs(mock_clock
     assert times["signal"] <= times["hang"] < trio.current_time() < times["signal"] + 10
 
 
-async def test_the_lock_is_free_again_after_its_holder(tmp_path):
+async def test_the_lock_is_free_after_its_holder_exits(tmp_path):
     with locked_data_dir(str(tmp_path)):
         pass
     with locked_data_dir(str(tmp_path)):
@@ -222,7 +222,7 @@ def test_an_agent_is_ready_when_it_has_found_its_cluster(agents, tmp_path, syste
 
 
 @pytest.mark.e2e
-def test_sigterm_stops_a_server_with_status_0_and_systemd_hears_of_it(agents, tmp_path, systemd):
+def test_sigterm_stops_a_server_with_status_0_and_notifies_systemd(agents, tmp_path, systemd):
     server = agents("s1", *SINGLE, environment={"NOTIFY_SOCKET": str(tmp_path / "notify")})
     server.start()
     assert heard(systemd) == b"READY=1"
@@ -256,7 +256,7 @@ def test_clients_leave_on_an_interrupt_and_over_the_api_even_if_the_caller_goes_
 
 
 @pytest.mark.e2e
-def test_a_second_signal_stops_at_once(agents):
+def test_a_second_signal_stops_the_agent_immediately(agents):
     (port,) = free_ports(1)
     client = agents("c1", f"-retry-join=127.0.0.1:{port}")
     client.start()
@@ -290,7 +290,7 @@ def test_a_blocking_query_waits_no_longer_than_the_configuration_allows(tmp_path
         agent.kill()
 
 
-async def test_a_reload_takes_over_what_needs_no_restart(tmp_path, nursery):
+async def test_a_reload_applies_the_settings_that_need_no_restart(tmp_path, nursery):
     """On SIGHUP and through the API; a configuration with a mistake changes nothing."""
     log = tmp_path / "n1.log"
     file = tmp_path / "more.json"

@@ -30,7 +30,7 @@ def compiler(tmp_path, monkeypatch):
     return install
 
 
-def test_a_compiler_that_works_is_no_obstacle(obstacle, compiler):
+def test_a_working_compiler_passes_the_check(obstacle, compiler):
     compiler("exit 0")
     assert obstacle() == ""
 
@@ -40,6 +40,6 @@ def test_a_compiler_without_a_c_library_is_named_with_its_error(obstacle, compil
     assert obstacle() == f"{name} fails: fatal error: stdio.h: No such file"
 
 
-def test_a_compiler_that_fails_without_a_word_is_named_with_its_status(obstacle, compiler):
+def test_a_compiler_that_fails_silently_is_named_with_its_status(obstacle, compiler):
     name = compiler("exit 3")
     assert obstacle() == f"{name} fails: status 3"

@@ -61,7 +61,7 @@ def test_an_archive_has_the_version_of_its_commit(sources, tmp_path):
     assert version(tmp_path / "archive") == version(sources)
 
 
-def test_a_copy_in_somebody_elses_repository_has_the_time_of_its_newest_file(sources, tmp_path):
+def test_a_copy_in_another_repository_has_the_time_of_its_newest_file(sources, tmp_path):
     shutil.rmtree(sources / ".git")
     os.utime(sources / "agent/system/built.py", (0, 86400 * 366))
     git(tmp_path, "init")

@@ -33,7 +33,7 @@ BY_NAME = re.compile(
         ("pip install 'mesh @ git+https://example.com/mesh'", False),
     ],
 )
-def test_the_pattern_tells_the_name_from_a_path(text, is_by_name):
+def test_the_pattern_distinguishes_the_name_from_a_path(text, is_by_name):
     assert bool(BY_NAME.search(text)) == is_by_name
 
 

@@ -60,7 +60,7 @@ def holders() -> Iterator[tuple[type, str]]:
                             yield kind, field
 
 
-def test_a_secret_is_not_printed_with_what_holds_it() -> None:
+def test_no_repr_shows_a_secret() -> None:
     printed = []
     for kind, field in holders():
         given = {name: 1 if name.endswith("_s") else MagicMock() for name in fields_of(kind)}

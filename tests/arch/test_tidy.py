@@ -81,7 +81,7 @@ def test_every_setting_has_an_effect(modules):
     assert settings - read == _SETTINGS_READ_BY_NOBODY_ELSE
 
 
-def test_no_files_import_each_other_in_a_circle(modules):
+def test_there_are_no_import_cycles(modules):
     imports = {module.name: module.imports for module in modules.values()}
     while free := {name for name, wanted in imports.items() if not wanted & imports.keys()}:
         imports = {name: wanted for name, wanted in imports.items() if name not in free}

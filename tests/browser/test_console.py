@@ -62,7 +62,7 @@ def without_intentions_afterwards(others: httpx.Client) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("path", SCREENS)
-def test_screen_is_readable_and_asks_nobody_else(browser, agent, others, path):
+def test_each_screen_is_accessible_and_makes_no_third_party_requests(browser, agent, others, path):
     with browser.visit(agent.url) as visit:
         visit.open(path)
         for width, scheme in LOOKS:
@@ -72,7 +72,7 @@ def test_screen_is_readable_and_asks_nobody_else(browser, agent, others, path):
 
 
 @pytest.mark.usefixtures("without_intentions_afterwards")
-def test_what_an_intention_would_refuse_is_shown_before_it_is_saved(browser, agent, others):
+def test_the_calls_that_an_intention_would_deny_are_shown_before_it_is_saved(browser, agent, others):
     wait_until(lambda: any(one["Edges"] for one in others.get("/v1/connect/edges").json()["Services"]))
     with browser.visit(agent.url) as visit:
         visit.open("intentions/api?source=web")
@@ -105,7 +105,7 @@ def test_the_peer_of_a_source_is_shown_and_survives_an_edit(browser, agent, othe
     assert {(one["Name"], one.get("Peer")) for one in stored} == {("web", "east"), ("web", None)}
 
 
-def test_requests_appear_as_they_end_with_what_decided(browser, agent, others):
+def test_requests_appear_as_they_end_with_the_deciding_rule(browser, agent, others):
     with browser.visit(agent.url) as visit:
         visit.open("requests?service=web&direction=outbound")
         visit.page.get_by_role("button", name="GET /").first.click()
@@ -113,7 +113,7 @@ def test_requests_appear_as_they_end_with_what_decided(browser, agent, others):
         visit.wait_text("Allowed: ")
 
 
-def test_a_change_of_somebody_else_is_neither_lost_nor_written_over_unseen(browser, agent, others):
+def test_a_concurrent_change_is_never_overwritten_silently(browser, agent, others):
     others.put("/v1/kv/shared", content="one\n")
     with browser.visit(agent.url) as visit:
         visit.open("kv/shared")
@@ -138,7 +138,7 @@ def test_a_value_with_crlf_line_endings_is_edited_as_text_and_keeps_them(browser
     assert others.get("/v1/kv/windows?raw").content == b"one\r\ntwo\r\nthree\r\n"
 
 
-def test_what_is_wrong_with_a_document_is_told_at_its_line_and_what_it_means_before_it_is_saved(browser, agent, others):
+def test_a_resources_errors_and_effect_are_shown_before_it_is_saved(browser, agent, others):
     with browser.visit(agent.url) as visit:
         visit.open("config/resource/VirtualService%2Fdefault%2Forders")
         text = visit.page.locator("textarea")
@@ -153,7 +153,7 @@ def test_what_is_wrong_with_a_document_is_told_at_its_line_and_what_it_means_bef
     assert "7s" in others.get("/v1/resources/VirtualService/default/orders").text
 
 
-def test_without_tokens_a_key_goes_only_after_its_name_was_typed_with_the_keyboard_alone(browser, agent, others):
+def test_without_acls_deleting_a_key_needs_its_name_and_works_by_keyboard(browser, agent, others):
     for key in ("gone", "kept"):
         others.put(f"/v1/kv/app/{key}", content="x")
     with browser.visit(agent.url) as visit:

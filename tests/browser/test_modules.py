@@ -24,7 +24,7 @@ def _layout(page, names, edges, before=()):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_every_service_has_a_place_of_its_own_whoever_calls_whom(page, seed):
+def test_every_service_has_its_own_position_in_any_call_graph(page, seed):
     rng = random.Random(seed)
     names = [f"s{number}" for number in range(rng.choice([1, 7, 60, 150]))]
     edges = [[rng.choice(names), rng.choice(names)] for _ in range(3 * len(names))]  # circles and calls to oneself too
@@ -39,12 +39,12 @@ def test_every_service_has_a_place_of_its_own_whoever_calls_whom(page, seed):
         assert rows[0] > -0.001
 
 
-def test_callers_stand_before_whom_they_call(page):
+def test_callers_are_placed_before_their_destinations(page):
     places = _layout(page, ["db", "api", "web"], [["web", "api"], ["api", "db"], ["web", "db"]])
     assert places["web"]["column"] < places["api"]["column"] < places["db"]["column"]
 
 
-def test_who_has_a_place_keeps_it_when_others_come_and_go(page):
+def test_services_keep_their_position_when_others_come_and_go(page):
     names = [f"s{number}" for number in range(30)]
     edges = [[f"s{number // 2}", f"s{number}"] for number in range(1, 30)]
     before = _layout(page, names, edges)
@@ -64,7 +64,7 @@ def test_who_has_a_place_keeps_it_when_others_come_and_go(page):
         ("duration", [7200], "2 h"),
     ],
 )  # fmt: skip
-def test_numbers_are_as_people_read_them(page, name, arguments, shown):
+def test_numbers_are_formatted_for_people(page, name, arguments, shown):
     assert page.call("core/format.js", name, *arguments) == shown
 
 
@@ -83,7 +83,7 @@ def _golden(requests, failed):
     return {"Requests": requests, "Failed": failed, "FailedAtLeast": failed / requests, "Denied": 0}
 
 
-def test_trouble_is_told_where_it_begins_and_not_where_it_is_felt(page):
+def test_a_failure_is_shown_at_its_root_cause(page):
     calls = [("web", "api", 10), ("api", "db", 30), ("api", "mail", 0)]
     edges = [{"Source": source, "Destination": target, **_golden(100, failed)} for source, target, failed in calls]
     answered = [{"Name": target, **_golden(100, failed)} for _, target, failed in calls]

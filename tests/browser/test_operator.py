@@ -11,7 +11,7 @@ pytestmark = needs_browser
 
 
 @pytest.mark.smoke
-def test_the_first_screen_says_what_fails_and_where_it_begins(browser, agent):
+def test_the_first_screen_shows_failures_and_their_root_cause(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("")
         visit.wait_text("of its requests")
@@ -42,7 +42,7 @@ def test_everything_is_reached_without_a_mouse(browser, agent):
 
 
 @pytest.mark.smoke
-def test_what_is_being_written_is_left_only_on_purpose(browser, agent):
+def test_leaving_unsaved_edits_needs_a_confirmation(browser, agent):
     agent.put("/v1/kv/greeting", "hello")
     with browser.visit(agent.url, may_ask="You have unsaved changes. Leave this page?") as visit:
         visit.open("kv")
@@ -63,7 +63,7 @@ def test_what_is_being_written_is_left_only_on_purpose(browser, agent):
 
 
 @pytest.mark.smoke
-def test_a_change_shows_by_itself_and_leaves_the_reader_alone(browser, agent):
+def test_live_updates_do_not_disturb_the_reader(browser, agent):
     agent.put("/v1/agent/service/register", {"name": "cron", "port": 7, "check": {"ttl": "1h", "status": "passing"}})
     with browser.visit(agent.url) as visit:
         visit.open("services?filter=cron")
@@ -76,7 +76,7 @@ def test_a_change_shows_by_itself_and_leaves_the_reader_alone(browser, agent):
         agent.put("/v1/agent/check/pass/service:cron", {})
 
 
-def test_the_page_goes_on_after_its_agent_was_away(browser, tmp_path):
+def test_the_web_ui_recovers_after_an_agent_outage(browser, tmp_path):
     agent = AgentProcess("n1", tmp_path, "-dev", is_durable=True)
     try:
         agent.start()
@@ -112,7 +112,7 @@ def test_nodes_show_the_version_of_mesh(browser, agent):
         visit.page.get_by_role("cell", name=VERSION, exact=True).wait_for()
 
 
-def test_the_graph_tells_idle_services_from_those_that_only_send(browser, agent):
+def test_the_graph_distinguishes_idle_services_from_those_that_only_send(browser, agent):
     def add_idle_edge(route):
         traffic = route.fetch().json()
         for edge in traffic["Edges"][:1]:
@@ -126,7 +126,7 @@ def test_the_graph_tells_idle_services_from_those_that_only_send(browser, agent)
             visit.page.get_by_title(title).wait_for()
 
 
-def test_a_screen_that_there_is_not_leads_to_the_first(browser, agent):
+def test_an_unknown_screen_redirects_to_the_first(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open(f"nowhere/{MARKUP}")
         visit.wait_text("Page not found:")

@@ -29,7 +29,7 @@ LOOKS = [(360, "dark"), (1024, "light"), (1920, "dark")]
 
 
 @pytest.mark.parametrize("path", SCREENS)
-def test_screen_is_readable_and_asks_nobody_else(browser, agent, path):
+def test_each_screen_is_accessible_and_makes_no_third_party_requests(browser, agent, path):
     with browser.visit(agent.url) as visit:
         visit.open(path)
         for width, scheme in LOOKS:

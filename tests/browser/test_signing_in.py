@@ -48,7 +48,7 @@ def test_signing_in_leads_back_to_this_page_only(browser, closed):
         visit.page.get_by_role("heading", name="Sessions and locks").wait_for()
 
 
-def test_a_token_opens_what_it_allows_and_one_that_ended_asks_for_another(browser, closed):
+def test_a_token_shows_what_it_permits_and_an_expired_one_prompts_for_another(browser, closed):
     with browser.visit(closed.url, may_fail="403") as visit:
         visit.open("intentions")
         visit.wait_text("You are not signed in")
@@ -81,7 +81,7 @@ def test_a_token_opens_what_it_allows_and_one_that_ended_asks_for_another(browse
         visit.page.get_by_label("ACL token (secret ID)").wait_for()
 
 
-def test_whoever_may_write_one_service_edits_its_entries_and_no_others(browser, closed):
+def test_a_token_for_one_service_edits_only_that_services_entries(browser, closed):
     rules = (
         'service "web" { policy = "write" } service "api" { policy = "read" } key_prefix "app/" { policy = "write" }'
     )

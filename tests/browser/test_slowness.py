@@ -32,7 +32,7 @@ _DRAWN = """async ({ h, draw }, states) => {
 }"""
 
 
-def test_elements_stay_who_they_are_whatever_comes_and_goes_beside_them(browser, agent):
+def test_elements_keep_their_identity_when_siblings_change(browser, agent):
     rng = random.Random(4)
     states = [
         {
@@ -47,7 +47,7 @@ def test_elements_stay_who_they_are_whatever_comes_and_goes_beside_them(browser,
         assert visit.run("core/dom.js", _DRAWN, states) == [True] * len(states)
 
 
-def test_rules_are_written_as_text_though_it_is_none_in_between(browser, agent):
+def test_rules_can_be_edited_as_text_that_is_temporarily_invalid(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("intentions/db")
         visit.page.get_by_text("Edit as JSON").click()
@@ -60,7 +60,7 @@ def test_rules_are_written_as_text_though_it_is_none_in_between(browser, agent):
 
 
 @pytest.mark.parametrize(("key", "query"), [("note", ""), ("new-note", "?new=yes")])
-def test_what_is_written_while_the_text_before_is_saved_goes_on_from_that(browser, agent, key, query):
+def test_edits_made_during_a_save_are_based_on_the_saved_text(browser, agent, key, query):
     agent.put("/v1/kv/note", "")
     with browser.visit(agent.url) as visit:
         visit.open(f"kv/{key}{query}")
@@ -80,7 +80,7 @@ def test_what_is_written_while_the_text_before_is_saved_goes_on_from_that(browse
         assert agent.get(f"/v1/kv/{key}?raw") == b"one two three"
 
 
-def test_whoever_has_gone_on_stays_where_he_is(browser, agent):
+def test_a_slow_save_does_not_undo_navigation(browser, agent):
     agent.put("/v1/kv/old", "x")
     with browser.visit(agent.url) as visit:
         visit.open("kv/old")
@@ -98,7 +98,7 @@ def test_whoever_has_gone_on_stays_where_he_is(browser, agent):
         assert visit.page.url.endswith("/ui/dc1/services?filter=web")
 
 
-def test_a_click_hits_what_was_pressed_though_something_appears_above(browser, agent):
+def test_a_click_hits_its_target_although_the_layout_shifts(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("services")
         box = visit.page.get_by_role("button", name="Name").bounding_box()
@@ -110,7 +110,7 @@ def test_a_click_hits_what_was_pressed_though_something_appears_above(browser, a
         assert visit.page.url.endswith("?sort=Name%3Aasc")
 
 
-def test_requests_stay_under_the_pointer_of_who_is_about_to_choose_one(browser, agent):
+def test_the_request_list_pauses_under_the_pointer(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("requests")
         visit.page.locator("tbody button").first.hover()
@@ -121,7 +121,7 @@ def test_requests_stay_under_the_pointer_of_who_is_about_to_choose_one(browser, 
         assert first.bounding_box()["y"] == place
 
 
-def test_nobody_finds_anything_to_click_before_its_place_is_known(browser, agent):
+def test_nothing_is_clickable_before_its_position_is_known(browser, agent):
     with browser.visit(agent.url) as visit:
         with visit.waiting("**/v1/acl/mode"):
             visit.page.goto(f"{agent.url}/ui/dc1/checks")
@@ -137,7 +137,7 @@ def test_nobody_finds_anything_to_click_before_its_place_is_known(browser, agent
         assert visit.page.evaluate("document.activeElement.type") == "checkbox"
 
 
-def test_what_could_not_be_deleted_is_told_so(browser, agent):
+def test_a_failed_deletion_is_reported(browser, agent):
     agent.put("/v1/kv/stays", "x")
     with browser.visit(agent.url, may_fail="ERR_") as visit:
         visit.open("kv/stays")

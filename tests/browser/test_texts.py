@@ -22,7 +22,7 @@ def call(page):
     return page.call
 
 
-def test_a_difference_has_both_texts_in_it_and_as_few_changes_as_there_are(call):
+def test_a_diff_contains_both_texts_and_is_minimal(call):
     rng = random.Random(1)
     for _ in range(60):
         before, now = ([rng.choice("abc") for _ in range(rng.randrange(9))] for _ in range(2))
@@ -41,7 +41,7 @@ def _common(one: list[str], other: list[str]) -> int:
     return max(_common(one[1:], other), _common(one, other[1:]))
 
 
-def test_faults_are_told_at_their_lines_and_keep_their_further_ones(call):
+def test_errors_are_shown_at_their_lines_with_their_continuation_lines(call):
     text = "line 9 column 7: spec: hosts is missing\nline 11 column 1: web: 1 error occurred:\n\t* invalid key\n\n"
     assert call("core/editor.js", "faultsOf", text) == [
         {"line": 9, "text": "spec: hosts is missing"},
@@ -64,7 +64,7 @@ def test_faults_are_told_at_their_lines_and_keep_their_further_ones(call):
         ("one\rtwo", None),
     ],
 )
-def test_only_what_comes_back_unchanged_is_edited_as_text(page, value, text):
+def test_only_values_that_round_trip_are_edited_as_text(page, value, text):
     data = value.encode() if isinstance(value, str) else value
     code = "({ bytesOf, textOf }, value) => textOf(bytesOf(value))?.text"
     assert page.run("core/bytes.js", code, base64.b64encode(data).decode()) == text

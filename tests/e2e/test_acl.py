@@ -75,7 +75,7 @@ def test_a_grant_raises_a_read_rule_and_fails_against_a_deny_rule(mesh):
     mesh("kv", "put", "safe", "open", token=secret, status=1)
 
 
-def test_a_role_is_changed_for_all_who_have_it(mesh):
+def test_a_role_change_applies_to_all_its_tokens(mesh):
     mesh("acl", "role", "create", "-name=ops", "-node-identity=n1:dc1", "-templated-policy=builtin/dns")
     made = mesh("acl", "token", "create", "-role-name=ops")
     secret, accessor = cut(made, "SecretID"), cut(made, "AccessorID")
@@ -94,7 +94,7 @@ def test_a_role_is_changed_for_all_who_have_it(mesh):
     mesh("operator", "raft", "list-peers", token=secret, status=1)
 
 
-def test_what_is_odd_in_a_policy_is_told_and_what_is_wrong_is_refused(mesh):
+def test_a_suspicious_policy_gets_a_warning_and_an_invalid_one_is_rejected(mesh):
     made = mesh("acl", "policy", "create", "-name=odd", '-rules=service "" { policy = "read" }')
     assert 'to match all names, use service_prefix ""' in made.stderr
     wrong = mesh("acl", "policy", "create", "-name=wrong", '-rules=servce "web" { policy = "read" }', status=1)
@@ -102,7 +102,7 @@ def test_what_is_odd_in_a_policy_is_told_and_what_is_wrong_is_refused(mesh):
     assert "more than one policy" in mesh("acl", "policy", "read", "-id=0000", status=1).output
 
 
-def test_auth_methods_and_templates(mesh):
+def test_auth_methods_and_templates_can_be_managed(mesh):
     config = json.dumps({"JWTValidationPubKeys": [pem()], "BoundAudiences": ["mesh"]})
     mesh("acl", "auth-method", "create", "-type=jwt", "-name=ci", f"-config={config}", "-max-token-ttl=1h")
     assert "1h0m0s" in mesh("acl", "auth-method", "update", "-name=ci", "-description=CI").output
@@ -113,7 +113,7 @@ def test_auth_methods_and_templates(mesh):
     assert 'node "n1"' in mesh("acl", "templated-policy", "preview", "-name=builtin/node", "-var=name:n1").output
 
 
-def test_who_proves_who_he_is_gets_a_token_until_he_leaves(mesh, tmp_path):
+def test_a_login_gives_a_token_until_logout(mesh, tmp_path):
     proof, sink = tmp_path / "proof", tmp_path / "token"
     config = {"JWTValidationPubKeys": [pem()], "BoundAudiences": ["api"], "ClaimMappings": {"sub": "who"}}
     mesh("acl", "policy", "create", "-name=ann", '-rules=key_prefix "ann/" { policy = "write" }')
@@ -147,7 +147,7 @@ def test_a_py_consul_transaction_is_authorized_by_a_token_in_the_session_headers
     assert client.txn.put(write)["Results"][0]["KV"]["Key"] == "txn/a"
 
 
-def test_the_recovery_token_is_for_this_agent_alone(mesh):
+def test_the_recovery_token_works_only_for_this_agent(mesh):
     mesh("info", token="rescue")
     mesh("kv", "put", "private", "1")
     mesh("kv", "get", "private", token="rescue", status=1)
@@ -167,7 +167,7 @@ def test_the_recovery_token_can_rotate_itself(mesh):
     mesh("acl", "set-agent-token", "recovery", "rescue", token="rotated")
 
 
-def test_warn_lets_everything_pass_but_the_way_to_a_token(mesh, tmp_path):
+def test_warn_mode_allows_everything_except_obtaining_a_token(mesh, tmp_path):
     mesh("kv", "put", "open", "1", token="", status=1)
     mesh("acl", "mode", "warn")
     try:
@@ -184,7 +184,7 @@ def test_warn_lets_everything_pass_but_the_way_to_a_token(mesh, tmp_path):
     mesh("kv", "put", "open", "1", token="", status=1)
 
 
-def test_a_client_made_for_consul(agent):
+def test_a_consul_client_works_with_acls(agent):
     client = consul.Consul(host=agent.address, port=agent.http, token=ROOT)
     policy = client.acl.policy.create(name="py", rules={"key_prefix": {"": {"policy": "read"}}})
     role = client.acl.role.create(name="py", policies_id=[policy["ID"]])

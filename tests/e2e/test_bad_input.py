@@ -198,7 +198,7 @@ def assert_memory_is_bounded(world, memory_before) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_listener_survives_whatever_a_stranger_does(world, memory_before, name):
+def test_a_listener_survives_arbitrary_input(world, memory_before, name):
     target = targets(world)[name]
     agent = world.web if name.startswith(("sidecar", "worker")) else world.cluster.servers[0]
     leader, pid = world.cluster.leader(), world.web.worker_pid()
@@ -242,7 +242,7 @@ def test_gossip_datagrams_of_any_content_change_nothing(world, memory_before):
     assert_memory_is_bounded(world, memory_before)
 
 
-def test_after_all_that_memory_is_bounded(world, memory_before):
+def test_memory_stays_bounded_after_bad_input(world, memory_before):
     leader = world.cluster.leader()
     for name, target in targets(world).items():
         for sock in list(attack(target, random.Random(name))):

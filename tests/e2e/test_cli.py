@@ -87,16 +87,16 @@ def test_members_as_json_carry_their_tags(mesh: Run) -> None:
     assert member["Tags"]["role"] == "consul"
 
 
-def test_members_are_chosen_by_an_expression(mesh: Run) -> None:
+def test_members_are_filtered_by_an_expression(mesh: Run) -> None:
     assert len(mesh("members", "-filter", 'Tags["role"] == "consul"').stdout.splitlines()) == 2
     mesh("members", "-filter", 'Tags["role"] == "node"', status=2)
 
 
-def test_members_that_match_nothing_are_status_two(mesh: Run) -> None:
+def test_no_matching_member_exits_with_2(mesh: Run) -> None:
     assert mesh("members", "-status=left", status=2).stdout == ""
 
 
-def test_a_value_comes_back_exactly(mesh: Run, tmp_path: Path) -> None:
+def test_a_value_is_read_back_exactly(mesh: Run, tmp_path: Path) -> None:
     file = tmp_path / "value"
     file.write_text("from a file")
     assert mesh("kv", "put", "cli/a", "one").stdout == "Success! Data written to: cli/a\n"
@@ -107,7 +107,7 @@ def test_a_value_comes_back_exactly(mesh: Run, tmp_path: Path) -> None:
     assert mesh("kv", "get", "cli/a").stdout == "from a file\n"
 
 
-def test_compare_and_set_refuses_a_stale_index(mesh: Run) -> None:
+def test_compare_and_set_rejects_a_stale_index(mesh: Run) -> None:
     mesh("kv", "put", "-cas", "-modify-index=0", "cli/cas", "one")
     refused = mesh("kv", "put", "-cas", "-modify-index=0", "cli/cas", "two", status=1)
     assert "did not write to cli/cas" in refused.stderr
@@ -163,7 +163,7 @@ def test_the_catalog_knows_its_node_and_datacenter(mesh: Run) -> None:
     assert json.loads(mesh("catalog", "nodes", "-format=json").stdout)[0]["Node"] == "dev"
 
 
-def test_names_that_no_service_has_are_noted(mesh: Run, tmp_path: Path) -> None:
+def test_names_that_match_no_service_get_a_note(mesh: Run, tmp_path: Path) -> None:
     mesh("services", "register", "-name=checkout", "-port=80")
     note = "Note: service chekout is not registered yet (did you mean checkout?)\n"
     assert mesh("intention", "create", "checkout", "chekout").stderr == note
@@ -250,7 +250,7 @@ def test_a_config_entry_is_written_read_and_deleted(mesh: Run) -> None:
     assert mesh("config", "read", "-kind=service-defaults", "-name=api", status=1).stderr
 
 
-def test_a_config_entry_that_makes_no_sense_is_refused_in_words(mesh: Run) -> None:
+def test_an_invalid_config_entry_is_rejected_with_a_message(mesh: Run) -> None:
     error = mesh("config", "write", "-", stdin='{"Kind": "no-such-kind", "Name": "x"}', status=1).stderr
     assert "no-such-kind" in error
 
@@ -262,7 +262,7 @@ def test_info_shows_raft_and_gossip(mesh: Run) -> None:
     assert "\tstate = Leader" in lines
 
 
-def test_joining_nobody_says_why(mesh: Run) -> None:
+def test_a_failed_join_prints_the_reason(mesh: Run) -> None:
     assert "cannot join through 127.0.0.1:1" in mesh("join", "127.0.0.1:1", status=1).stderr
 
 
@@ -287,7 +287,7 @@ def test_one_address_is_enough_to_join(mesh: Run, address: str) -> None:
         (("kv", "get", "-namespace=team", "a"), 1, "Namespaces are a Consul Enterprise feature"),
     ],
 )
-def test_what_finds_nothing_or_is_refused_says_what_to_do(
+def test_empty_results_and_errors_suggest_a_next_step(
     mesh: Run, tmp_path: Path, arguments: tuple[str, ...], status: int, said: str
 ) -> None:
     file = tmp_path / "service.json"
@@ -298,7 +298,7 @@ def test_what_finds_nothing_or_is_refused_says_what_to_do(
     assert result.stdout == ""
 
 
-def test_keys_are_found_with_a_slash_before_them_and_below_a_prefix(mesh: Run) -> None:
+def test_keys_are_found_with_a_leading_slash_and_below_a_prefix(mesh: Run) -> None:
     mesh("kv", "put", "-base64", "cli/deep/a/b", "-", stdin="aGFs\nbG8=\n")
     assert mesh("kv", "get", "/cli/deep/a/b").stdout == "hallo\n"
     assert mesh("kv", "get", "-keys", "-recurse", "cli/deep").stdout == "cli/deep/a/b\n"
@@ -320,11 +320,11 @@ def test_a_service_is_described_by_flags_alone(mesh: Run) -> None:
     mesh("services", "deregister", "-id=far")
 
 
-def test_force_leave_of_a_stranger_is_refused_by_name(mesh: Run) -> None:
+def test_force_leave_of_an_unknown_member_is_rejected_by_name(mesh: Run) -> None:
     assert "nobody" in mesh("force-leave", "nobody", status=1).stderr
 
 
-def test_a_lone_block_in_a_file_is_a_list_of_one(mesh: Run, address: str, tmp_path: Path) -> None:
+def test_a_single_block_in_a_file_is_read_as_a_list(mesh: Run, address: str, tmp_path: Path) -> None:
     file = tmp_path / "dashboard.hcl"
     file.write_text("""
         service {
@@ -362,7 +362,7 @@ def test_redirection_takes_its_ports_from_the_agent(mesh: Run, tmp_path: Path) -
     mesh("services", "deregister", str(file))
 
 
-def test_only_a_transparent_sidecar_is_given_connections_and_any_its_callers(mesh: Run, tmp_path: Path) -> None:
+def test_outbound_redirection_needs_a_transparent_sidecar_and_inbound_does_not(mesh: Run, tmp_path: Path) -> None:
     file = tmp_path / "till.json"
     file.write_text(json.dumps({"name": "till", "port": 8080, "connect": {"sidecar_service": {"port": 21078}}}))
     mesh("services", "register", str(file))
@@ -373,7 +373,7 @@ def test_only_a_transparent_sidecar_is_given_connections_and_any_its_callers(mes
     mesh("services", "deregister", str(file))
 
 
-def test_operators_see_and_change_how_servers_are_looked_after(mesh: Run) -> None:
+def test_operators_can_read_and_change_the_autopilot_settings(mesh: Run) -> None:
     heading, row = mesh("operator", "raft", "list-peers").stdout.splitlines()
     columns = ["Node", "ID", "Address", "State", "Voter", "RaftProtocol", "Commit", "Index", "Trails", "Leader", "By"]
     assert heading.split() == columns
@@ -389,7 +389,7 @@ def test_operators_see_and_change_how_servers_are_looked_after(mesh: Run) -> Non
     assert "was not found" in mesh("operator", "raft", "remove-peer", "-id=nobody", status=1).stderr
 
 
-def test_the_ca_takes_back_what_it_shows_with_changes(mesh: Run, tmp_path: Path) -> None:
+def test_the_printed_ca_configuration_can_be_edited_and_set_again(mesh: Run, tmp_path: Path) -> None:
     file = tmp_path / "ca.json"
     shown = json.loads(mesh("connect", "ca", "get-config").stdout)
     shown["Config"] |= {"LeafCertTTL": "24h", "PrivateKeyBits": 384}
@@ -402,7 +402,7 @@ def test_the_ca_takes_back_what_it_shows_with_changes(mesh: Run, tmp_path: Path)
     assert "leaf cert TTL must be" in mesh("connect", "ca", "set-config", "-config-file", str(file), status=1).stderr
 
 
-def test_a_snapshot_is_saved_for_its_owner_alone_inspected_and_restored(mesh: Run, tmp_path: Path) -> None:
+def test_a_snapshot_is_saved_privately_inspected_and_restored(mesh: Run, tmp_path: Path) -> None:
     file = tmp_path / "backup.snap"
     mesh("kv", "put", "cli/snapshot", "before")
     assert mesh("snapshot", "save", str(file)).stdout.startswith("Saved and verified snapshot to index ")
@@ -443,7 +443,7 @@ def test_a_node_without_a_coordinate_is_named(mesh: Run) -> None:
     assert "could not find a coordinate for node 'elsewhere'" in mesh("rtt", "elsewhere", status=1).stderr
 
 
-def test_an_event_that_is_too_long_is_refused_in_words(mesh: Run) -> None:
+def test_an_oversized_event_is_rejected_with_a_message(mesh: Run) -> None:
     assert "max size: 300 bytes" in mesh("event", "-name=deploy", "x" * 301, status=1).stderr
     assert "Missing option '-name'" in mesh("event", status=1).stderr
 
@@ -463,13 +463,13 @@ def test_gossip_keys_are_rotated_step_by_step(mesh: Run) -> None:
 _MESH = f"{sys.executable} -m agent"
 
 
-def test_a_lock_lets_one_in_and_leaves_nothing_behind(mesh: Run, mesh_process: Run) -> None:
+def test_a_lock_admits_one_holder_and_cleans_up(mesh: Run, mesh_process: Run) -> None:
     inner = f"{_MESH} lock -timeout=1s cli/one true; echo $? $CONSUL_LOCK_HELD"
     assert mesh_process("lock", "cli/one", inner).stdout == "1 true\n"
     assert mesh("kv", "get", "-keys", "cli/one").stdout == ""
 
 
-def test_a_semaphore_lets_as_many_in_as_it_says(mesh: Run, mesh_process: Run) -> None:
+def test_a_semaphore_admits_its_limit_of_holders(mesh: Run, mesh_process: Run) -> None:
     third = f"{_MESH} lock -n=2 -timeout=1s cli/two true; echo third $?"
     second = f"{_MESH} lock -n=2 cli/two '{third}'; {_MESH} lock cli/two true"
     result = mesh_process("lock", "-n=2", "-child-exit-code", "cli/two", second, status=2)
@@ -478,7 +478,7 @@ def test_a_semaphore_lets_as_many_in_as_it_says(mesh: Run, mesh_process: Run) ->
     assert mesh("kv", "get", "-keys", "cli/two").stdout == ""
 
 
-def test_who_loses_the_lock_is_ended(mesh_process: Run) -> None:
+def test_the_child_process_ends_when_the_lock_is_lost(mesh_process: Run) -> None:
     result = mesh_process("lock", "cli/lost", f"{_MESH} kv delete cli/lost/.lock; sleep 600", status=1)
     assert "the lock was lost" in result.stderr
 
@@ -504,7 +504,7 @@ def test_a_command_runs_on_the_nodes_that_allow_it(mesh: Run, mesh_process: Run)
     assert not json.loads(mesh("watch", "-type=keyprefix", "-prefix=_rexec").stdout)
 
 
-def test_a_watch_of_a_key_tells_that_there_is_none(mesh: Run) -> None:
+def test_a_watch_of_a_missing_key_reports_that_it_is_missing(mesh: Run) -> None:
     assert mesh("watch", "-type=key", "-key=cli/none").stdout == "null\n"
     mesh("kv", "put", "cli/seen", "1")
     assert json.loads(mesh("watch", "-type=key", "-key=cli/seen").stdout)["Value"] == "MQ=="
@@ -552,7 +552,7 @@ def test_a_service_is_exposed_beside_another(mesh: Run) -> None:
         mesh("intention", "delete", "gate", service)
 
 
-def test_a_debug_archive_has_what_was_asked_for(mesh: Run, tmp_path: Path) -> None:
+def test_a_debug_archive_has_the_requested_contents(mesh: Run, tmp_path: Path) -> None:
     mesh("debug", "-duration=1s", "-interval=1s", f"-output={tmp_path}/seen")
     with tarfile.open(tmp_path / "seen.tar.gz") as archive:
         names = {Path(name).name for name in archive.getnames()}
@@ -570,7 +570,7 @@ def test_a_debug_archive_has_what_was_asked_for(mesh: Run, tmp_path: Path) -> No
         (("kv", "delete", "-recurse", "cli/none/"), "There was no key that begins with: cli/none/"),
     ],
 )
-def test_what_was_not_there_is_not_called_deleted(mesh: Run, command: tuple[str, ...], gone: str) -> None:
+def test_a_missing_object_is_not_reported_as_deleted(mesh: Run, command: tuple[str, ...], gone: str) -> None:
     assert mesh(*command).stdout.startswith(gone)
 
 
@@ -587,13 +587,13 @@ def test_what_was_not_there_is_not_called_deleted(mesh: Run, command: tuple[str,
         (("delete", "VirtualService", "none"), "`mesh get`"),
     ],
 )
-def test_a_wrong_name_is_answered_with_where_the_right_ones_are(
+def test_an_unknown_name_gets_a_hint_on_listing_the_valid_ones(
     mesh: Run, command: tuple[str, ...], next_step: str
 ) -> None:
     assert next_step in mesh(*command, status=1).stderr
 
 
-def test_a_living_member_that_is_to_leave_by_force_stays_with_a_note(mesh: Run) -> None:
+def test_force_leave_of_a_live_member_leaves_it_and_prints_a_note(mesh: Run) -> None:
     assert "dev is alive, so it stays a member" in mesh("force-leave", "dev").stderr
 
 
@@ -607,16 +607,14 @@ def test_a_dry_run_of_a_deletion_deletes_nothing(mesh: Run) -> None:
         assert mesh("delete", kind, "kept").stdout == f"{kind} kept deleted\n"
 
 
-def test_the_certificates_of_a_name_that_no_member_has_are_void_with_a_note(mesh: Run) -> None:
+def test_revoking_a_name_that_no_member_has_succeeds_with_a_note(mesh: Run) -> None:
     assert "no current member is named none" in mesh("tls", "revoke", "none").stderr
 
 
 @pytest.mark.parametrize(
     "command", [("watch", "-type=nodes", "echo ready"), ("watch", "-type=nodes", "yes ready"), ("monitor",)]
 )
-def test_a_command_ends_without_a_word_when_nobody_reads_its_output_any_more(
-    address: str, mesh: Run, command: tuple[str, ...]
-) -> None:
+def test_a_command_exits_silently_when_its_output_is_closed(address: str, mesh: Run, command: tuple[str, ...]) -> None:
     """Nothing happens any more that it could write of."""
     name, *rest = command
     started = [sys.executable, "-m", "agent", name, f"-http-addr={address}", *rest]
@@ -631,7 +629,7 @@ def test_a_command_ends_without_a_word_when_nobody_reads_its_output_any_more(
         assert process.stderr.read() == ""
 
 
-def test_ctrl_c_ends_a_watch_without_a_word(address: str) -> None:
+def test_ctrl_c_ends_a_watch_silently(address: str) -> None:
     command = [sys.executable, "-m", "agent", "watch", "-type=nodes", f"-http-addr={address}", "echo ready"]
     with subprocess.Popen(command, cwd=_ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None

@@ -162,7 +162,7 @@ def disposable(tmp_path: Path) -> Iterator[Closed]:
         yield made
 
 
-def test_one_command_lets_each_machine_in(closed: Closed):
+def test_each_machine_joins_with_one_command(closed: Closed):
     def speaks() -> dict[str, str]:
         report = json.loads(closed.ask(closed.client, "GET", "/v1/operator/tls")[1])
         assert report["Required"]
@@ -177,7 +177,7 @@ def test_one_command_lets_each_machine_in(closed: Closed):
         assert closed.ask(agent, "PUT", "/v1/kv/a", "x")[0] == 200
 
 
-def test_the_first_token_is_made_once_unless_a_file_on_the_leader_says_so(closed: Closed):
+def test_acls_are_bootstrapped_once_unless_the_leader_has_a_reset_file(closed: Closed):
     status, said = closed.ask(closed.client, "PUT", "/v1/acl/bootstrap", token="")
     assert (status, "reset index: " in said) == (403, True), said
     number = said.partition("reset index: ")[2].partition(")")[0]
@@ -189,7 +189,7 @@ def test_the_first_token_is_made_once_unless_a_file_on_the_leader_says_so(closed
     assert closed.ask(closed.client, "PUT", "/v1/acl/bootstrap", token="")[0] == 403
 
 
-def test_a_new_token_works_at_once_on_every_agent(closed: Closed):
+def test_a_new_token_works_immediately_on_every_agent(closed: Closed):
     assert closed.ask(closed.client, "PUT", "/v1/kv/a", "x")[0] == 200
     policy = json.loads(
         closed.ask(closed.client, "PUT", "/v1/acl/policy", {"Name": "a", "Rules": 'key "a" {policy="read"}'})[1]
@@ -200,7 +200,7 @@ def test_a_new_token_works_at_once_on_every_agent(closed: Closed):
         assert {status for status, _ in told.values()} == {200}, told
 
 
-def test_dns_answers_by_the_agents_token(closed: Closed):
+def test_dns_uses_the_agents_token(closed: Closed):
     client = closed.client
 
     def answer() -> tuple[int, int]:
@@ -217,7 +217,7 @@ def test_dns_answers_by_the_agents_token(closed: Closed):
     closed.mesh("acl", "set-agent-token", "dns", "", on=client)
 
 
-async def test_a_client_gets_no_more_by_asking_servers_itself(closed: Closed):
+async def test_a_client_gains_no_access_by_calling_servers_directly(closed: Closed):
     """As whoever has become root there may, with the machine's own certificate."""
     saved = load_identity(closed.client.data_dir)
     runtime = Runtime()
@@ -245,7 +245,7 @@ async def test_a_client_gets_no_more_by_asking_servers_itself(closed: Closed):
         nursery.cancel_scope.cancel()
 
 
-def test_no_secret_is_in_what_agents_say_of_themselves(closed: Closed, tmp_path: Path):
+def test_agent_self_descriptions_contain_no_secret(closed: Closed, tmp_path: Path):
     """Neither after a registration with secrets, nor after requests with common mistakes."""
     client, given = closed.client, closed.made_token(ServiceIdentities=[{"ServiceName": "web"}])["SecretID"]
     bearer = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhbm4ifQ.c2lnbmF0dXJl"
@@ -293,7 +293,7 @@ def test_no_secret_is_in_what_agents_say_of_themselves(closed: Closed, tmp_path:
     assert_no_secret(said, secrets)
 
 
-def test_without_servers_known_callers_go_on(disposable: Closed):
+def test_without_servers_cached_tokens_keep_working(disposable: Closed):
     client, ask = disposable.client, disposable.ask
     known = disposable.made_token(ServiceIdentities=[{"ServiceName": "web"}])["SecretID"]
     assert ask(client, "PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80})[0] == 200

@@ -77,7 +77,7 @@ def speaking(agent: AgentProcess) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_running_cluster_is_closed_and_no_request_fails(release: str, tmp_path: Path):
+def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_path: Path):
     settings = {"leave_on_terminate": False, "autopilot": {"server_stabilization_time": "1s"}}
     old = checkout(release)
     has_certificates = knows(FORMAT_LEVELS[release], "AgentTlsSet")

@@ -88,7 +88,7 @@ def test_the_next_write_after_the_leaders_death_succeeds(cluster):
         wait_until(lambda: leader.get("/v1/kv/after?raw&stale") == b"x")
 
 
-def test_a_frozen_leader_is_replaced_and_answers_nothing_old_when_it_thaws(cluster):
+def test_a_frozen_leader_is_replaced_and_serves_nothing_stale_when_it_resumes(cluster):
     assert cluster.clients[0].request("PUT", "/v1/kv/frozen", b"old")[0] == 200
     with linearizable(cluster.agents, Clients("freeze")), ExitStack() as stack:
         leader = cluster.leader()
@@ -109,7 +109,7 @@ def test_a_frozen_leader_is_replaced_and_answers_nothing_old_when_it_thaws(clust
         assert [reader.getresponse().read() for reader in readers] == [b"new", b"new"]
 
 
-def test_a_server_with_a_damaged_byte_says_so_or_knows_better(cluster):
+def test_a_server_with_a_damaged_byte_reports_it_or_recovers(cluster):
     faults = Faults(cluster, Random(3))
     faults.damage()
     faults.check_kept()

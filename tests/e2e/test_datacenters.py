@@ -105,7 +105,7 @@ def test_names_and_prepared_queries_lead_to_the_other_datacenter(agents):
         assert (found["Datacenter"], found["Failovers"], found["Nodes"][0]["Node"]["Node"]) == ("dc2", 1, "w2")
 
 
-def test_agents_that_translate_see_what_is_there_at_its_wan_addresses(agents):
+def test_agents_that_translate_addresses_see_remote_wan_addresses(agents):
     here, client, there = agents
     node = {"Node": "far", "Address": "10.2.0.3", "TaggedAddresses": {"lan_ipv4": "10.2.0.3", "wan": "198.51.100.3"}}
     tagged = {"wan": {"Address": "198.51.100.4", "Port": 8080}}
@@ -119,7 +119,7 @@ def test_agents_that_translate_see_what_is_there_at_its_wan_addresses(agents):
     assert seen == [("10.2.0.3", "", 80), ("198.51.100.3", "198.51.100.4", 8080), ("10.2.0.3", "", 80)]
 
 
-def test_events_and_keys_reach_the_agents_of_both(agents):
+def test_events_and_keys_reach_the_agents_of_both_datacenters(agents):
     here, client, there = agents
     client.request("PUT", "/v1/event/fire/deploy?dc=dc2", b"42")
     wait_until(lambda: [event["Name"] for event in json.loads(there.get("/v1/event/list"))] == ["deploy"])
@@ -135,7 +135,7 @@ def test_events_and_keys_reach_the_agents_of_both(agents):
     ]
 
 
-def test_a_datacenter_that_is_away_is_an_error_that_says_so(agents):
+def test_an_unreachable_datacenter_gives_an_error_that_names_it(agents):
     here, client, there = agents
     there.put("/v1/kv/outage", 1)
     there.kill()

@@ -48,7 +48,7 @@ def test_the_demo_shows_everything_it_promises_and_leaves_nothing_behind() -> No
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_demo_that_is_interrupted_says_so_and_leaves_nothing_behind(number: signal.Signals) -> None:
+def test_an_interrupted_demo_reports_it_and_cleans_up(number: signal.Signals) -> None:
     mark = uuid.uuid4().hex
     with subprocess.Popen(
         _COMMAND,
@@ -70,7 +70,7 @@ def test_a_demo_that_is_interrupted_says_so_and_leaves_nothing_behind(number: si
     assert _left_behind(mark) == []
 
 
-def test_a_demo_whose_reader_goes_away_goes_on_to_its_end(tmp_path: Path) -> None:
+def test_the_demo_runs_to_its_end_when_its_output_is_closed(tmp_path: Path) -> None:
     shown = [word for word in _COMMAND if word != "-once"]  # for then nobody is there to end it
     command = f"{shlex.join(shown)} | head -2; exit ${{PIPESTATUS[0]}}"  # what comes next is the table of members
     result = subprocess.run(

@@ -55,7 +55,7 @@ def mesh():
                 app.server_close()
 
 
-def test_files_as_people_have_them_take_effect(mesh):
+def test_typical_manifests_take_effect(mesh):
     def ask(service: str, **headers: str):
         return mesh.ask(of=service, caller="shop", headers=headers)
 

@@ -40,7 +40,7 @@ def judged(result: Result) -> dict[tuple[str, str, str], str]:
     return {(one["Source"], one["Destination"], one["Path"]): one["Change"] for one in report["Edges"]}
 
 
-def test_what_was_seen_decides_what_a_proposal_would_cut(running):
+def test_observed_traffic_determines_what_a_proposal_would_deny(running):
     web = running.web
     for path in ("/orders/1", "/orders/2", "/admin"):
         for _ in range(6):  # both instances of api, on both clients
@@ -73,7 +73,7 @@ def test_what_was_seen_decides_what_a_proposal_would_cut(running):
     assert get(web.address, TO_API, path="/admin")[0] == 200  # nothing was written
 
 
-def test_denied_traffic_would_be_opened(running):
+def test_a_dry_run_shows_denied_traffic_that_would_be_allowed(running):
     web = running.web
     web.intend("web", "api", "deny")
     wait_until(lambda: get(web.address, TO_API, path="/wanted")[0] == 403)
@@ -84,7 +84,7 @@ def test_denied_traffic_would_be_opened(running):
     wait_until(lambda: get(web.address, TO_API)[0] == 200)
 
 
-def test_an_agent_that_does_not_answer_is_named(running):
+def test_an_agent_that_does_not_respond_is_named(running):
     agent = running.cluster.clients[1]
     agent.freeze()
     try:
@@ -96,7 +96,7 @@ def test_an_agent_that_does_not_answer_is_named(running):
     running.wait_instances("c1", "c2")
 
 
-def test_a_proposal_that_is_none_says_why_and_exits_1(running):
+def test_an_invalid_proposal_prints_the_reason_and_exits_1(running):
     result = dry_run(running, entry("api"), "-since=3h")
     assert result.exit_code == 1
     assert "at most 60m" in result.stderr

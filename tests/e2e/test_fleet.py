@@ -182,7 +182,7 @@ async def test_streams_go_on_in_a_replaced_worker_and_policy_changes_leave_them_
     stream.close()
 
 
-async def test_what_one_worker_refuses_the_others_give_back(host, nursery, monkeypatch):
+async def test_all_workers_roll_back_a_configuration_that_one_rejects(host, nursery, monkeypatch):
     supervisor = await host.supervise(nursery)
     await supervisor.configure(host.config())
     await host.all_ready(supervisor)
@@ -205,7 +205,7 @@ async def test_what_one_worker_refuses_the_others_give_back(host, nursery, monke
     assert await host.statuses() == {200}
 
 
-async def test_an_address_that_a_stranger_has_is_left_out_and_named(host, nursery):
+async def test_an_address_that_another_program_uses_is_skipped_and_reported(host, nursery):
     supervisor = await host.supervise(nursery)
     web, api = host.config().sidecars
     outbound = (*web.outbound, replace(web.outbound[0], bind_port=9999))
@@ -223,7 +223,7 @@ async def test_an_address_that_a_stranger_has_is_left_out_and_named(host, nurser
     assert not host.refuses(9999)
 
 
-async def test_a_listener_moves_to_all_addresses_and_back_at_once(host, nursery):
+async def test_a_listener_moves_to_all_addresses_and_back_immediately(host, nursery):
     supervisor = await host.supervise(nursery)
     web, api = host.config().sidecars
     (port,) = free_ports(1)  # other tests have the usual one, each on its address
@@ -234,7 +234,7 @@ async def test_a_listener_moves_to_all_addresses_and_back_at_once(host, nursery)
         assert await host.statuses(port=port) == {200}
 
 
-async def test_a_configuration_that_kills_reaches_two_workers_at_most(host, nursery, monkeypatch):
+async def test_a_fatal_configuration_reaches_at_most_two_workers(host, nursery, monkeypatch):
     supervisor = await host.supervise(nursery, 3)
     await supervisor.configure(host.config())
     before = await host.all_ready(supervisor, 3)
@@ -270,7 +270,7 @@ async def test_workers_that_start_together_share_what_they_have_loaded_also_afte
     assert all(_shared_mib(pid) > 2 for pid in await host.all_ready(supervisor, 3))
 
 
-async def test_while_no_worker_can_be_started_connections_are_refused_and_do_not_hang(host, nursery, monkeypatch):
+async def test_connections_are_refused_and_do_not_hang_while_no_worker_can_start(host, nursery, monkeypatch):
     supervisor = await host.supervise(nursery, 1)
     await supervisor.configure(host.config())
     (pid,) = await host.all_ready(supervisor, 1)
@@ -310,7 +310,7 @@ async def test_the_next_agent_takes_all_workers_over_with_their_sockets(host, nu
     assert await host.statuses(30) == {200}
 
 
-async def test_connections_never_wait_for_a_worker_that_the_next_agent_has_no_place_for(host, nursery, monkeypatch):
+async def test_connections_never_wait_for_a_worker_that_the_next_agent_does_not_adopt(host, nursery, monkeypatch):
     supervisor = await host.supervise(nursery)
     await supervisor.configure(host.config())
     await host.all_ready(supervisor)
@@ -332,7 +332,7 @@ async def test_connections_never_wait_for_a_worker_that_the_next_agent_has_no_pl
         stream.close()
 
 
-async def test_workers_whose_agent_has_left_take_calls_until_a_busy_host_has_another(host, nursery, monkeypatch):
+async def test_orphaned_workers_keep_serving_until_a_busy_host_has_a_new_agent(host, nursery, monkeypatch):
     supervisor = await host.supervise(nursery, 1)
     await supervisor.configure(host.config())
     await host.all_ready(supervisor, 1)
@@ -348,7 +348,7 @@ async def test_workers_whose_agent_has_left_take_calls_until_a_busy_host_has_ano
     assert request.deadline_s - OUTBOUND_LAST_S > request.outbound_s >= 30.0  # a busy host starts one in so long
 
 
-async def test_an_agent_that_leaves_and_comes_back_costs_no_connection(host_of, nursery, monkeypatch):
+async def test_an_agent_that_leaves_and_returns_drops_no_connection(host_of, nursery, monkeypatch):
     """Its last workers would have stopped accepting by then, and have cut what is open."""
     outbound_s = 4.0  # the time that the next supervisor has to adopt the worker, which takes milliseconds
     drain_s = outbound_s + OUTBOUND_LAST_S + 0.1
@@ -403,7 +403,7 @@ async def test_an_upgraded_agent_replaces_its_workers_under_load(host, nursery, 
     assert not set(before) & set(after)
 
 
-async def test_a_worker_that_is_told_to_end_by_a_signal_has_a_successor_at_once(host, nursery):
+async def test_a_worker_that_gets_a_termination_signal_is_replaced_immediately(host, nursery):
     supervisor = await host.supervise(nursery, 1)
     await supervisor.configure(host.config())
     (old,) = await host.all_ready(supervisor, 1)
@@ -417,7 +417,7 @@ async def test_a_worker_that_is_told_to_end_by_a_signal_has_a_successor_at_once(
     stream.close()
 
 
-async def test_a_worker_of_the_first_protocol_is_asked_only_what_it_knows(host, nursery):
+async def test_a_worker_with_the_first_protocol_gets_only_calls_that_it_supports(host, nursery):
     (host.folder / "workers").mkdir(mode=0o700)
     listener = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
     await listener.bind(str(host.folder / "workers" / "1.sock"))

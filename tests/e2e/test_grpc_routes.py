@@ -57,7 +57,7 @@ def test_calls_of_one_connection_are_shared_by_weight(mesh, route):
     assert 613 <= shares["red"] <= 787  # six standard deviations
 
 
-def test_metadata_is_set_added_and_removed_as_other_metadata_says(mesh, route):
+def test_metadata_is_set_added_and_removed_by_matching_rules(mesh, route):
     """MeshGRPCRouteRequestHeaderModifier"""
 
     def rule(kind, app, edits):

@@ -139,7 +139,7 @@ def test_a_right_guess_about_a_hidden_row_gets_the_same_response_as_a_wrong_one(
 
 
 @pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks", "/v1/agent/members", "/v1/event/list"])
-def test_local_lists_tell_a_caller_with_a_token_that_they_were_filtered(world, path):
+def test_local_lists_report_to_a_caller_with_a_token_that_they_were_filtered(world, path):
     assert get(world, path, token_with(world, ONLY_X))[1][FILTERED] == "true"
     assert FILTERED not in get(world, path, "")[1]
     assert FILTERED not in get(world, path, ROOT)[1]

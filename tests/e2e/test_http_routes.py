@@ -78,7 +78,7 @@ def test_exact_paths_lead_to_their_services(mesh, route):
     assert [answered_by(mesh, path) for path in ("/one", "/two", "/one/", "/three")] == ["red", "blue", 404, 404]
 
 
-def test_the_most_specific_match_decides_wherever_it_stands(mesh, route):
+def test_the_most_specific_match_wins_regardless_of_order(mesh, route):
     """MeshHTTPRouteMatching"""
     route("""\
   - matches: [{path: {type: PathPrefix, value: /}}, {headers: [{name: Edition, value: one}]}]
@@ -92,7 +92,7 @@ def test_the_most_specific_match_decides_wherever_it_stands(mesh, route):
     assert [answered_by(mesh, "/", edition=edition) for edition in ("one", "two", "three")] == ["red", "blue", "red"]
 
 
-def test_query_parameters_decide_where_paths_say_nothing(mesh, route):
+def test_query_parameters_decide_between_equal_paths(mesh, route):
     """MeshHTTPRouteQueryParamMatching"""
     route("""\
   - matches: [{queryParams: [{name: fruit, value: plum}]}]
@@ -213,7 +213,7 @@ MARKED = """\
 """
 
 
-def test_a_route_holds_for_its_service_whatever_the_host(mesh, route):
+def test_a_route_applies_to_its_service_for_any_host_header(mesh, route):
     """MeshFrontend, MeshFrontendHostname"""
     route(MARKED.format("general", "red"), parents="[{kind: Service, name: red}]")
     assert mesh.ask(of="red", headers={"Host": "blue"}).headers["x-route"] == "general"
@@ -229,7 +229,7 @@ def test_a_route_may_be_for_one_port(mesh, route):
     assert (other.app, "x-route" in other.headers) == ("red", False)
 
 
-def test_a_route_in_the_callers_namespace_is_theirs_alone(mesh, route):
+def test_a_route_in_the_callers_namespace_applies_only_to_that_namespace(mesh, route):
     """MeshConsumerRoute"""
     route(
         MARKED.format("guests", "red"), parents="[{kind: Service, name: red, namespace: default}]", namespace="guests"

@@ -166,7 +166,7 @@ def test_expensive_input_is_rejected_with_its_limit(agent, name):
     assert found == status
 
 
-def test_a_change_behind_a_stored_router_cannot_multiply_its_routes(agent):
+def test_a_change_to_a_stored_routers_destination_cannot_multiply_its_routes(agent):
     assert send(agent, "PUT", "/v1/config", router("front", ["back"] * 60))[0] == 200
     status, text = send(agent, "PUT", "/v1/config", splitter("back", names("end", 100)))
     assert (status, text.partition(",")[0]) == (500, 'discovery chain "front" would have 6001 destinations')

@@ -248,7 +248,7 @@ def asker(agent) -> Iterator[Asker]:
     assert state() == before
 
 
-def test_a_wrong_method_is_told_the_right_ones(asker, operations):
+def test_a_wrong_method_gets_the_allowed_methods(asker, operations):
     allowed: dict[str, set[str]] = {}
     for operation in operations:
         allowed.setdefault(operation.target(), {"OPTIONS"}).add(operation.method)
@@ -259,7 +259,7 @@ def test_a_wrong_method_is_told_the_right_ones(asker, operations):
         assert set(asker.ask("OPTIONS", target, None, 200, "$").headers["Allow"].split(",")) == methods
 
 
-def test_a_body_that_is_no_json_or_no_object_of_known_fields_is_refused(asker, operations):
+def test_invalid_json_and_unknown_fields_are_rejected(asker, operations):
     with_json = [operation for operation in operations if operation.takes_json]
     assert len(with_json) > 15
     for operation in with_json:
@@ -269,7 +269,7 @@ def test_a_body_that_is_no_json_or_no_object_of_known_fields_is_refused(asker, o
             asker.ask(operation.method, operation.target(**query), body, 400, text)
 
 
-def test_a_field_of_another_type_is_refused(asker, operations):
+def test_a_field_of_another_type_is_rejected(asker, operations):
     """So the types that the description gives are those that the readers want."""
     others = {"string": [1], "boolean": "yes", "integer": "one", "array": "a", "object": "a"}
     for operation in operations:
@@ -281,7 +281,7 @@ def test_a_field_of_another_type_is_refused(asker, operations):
             asker.ask(operation.method, operation.target(**query), body, 400, f"(?s).*{name}")
 
 
-def test_bad_parameters_are_refused(asker, operations):
+def test_bad_parameters_are_rejected(asker, operations):
     for operation in operations:
         for name, value, status, text in (
             ("index", "-1", 400, "Invalid index"),
@@ -302,14 +302,14 @@ def test_bad_parameters_are_refused(asker, operations):
             asker.ask(operation.method, operation.target(stale="", consistent=""), None, 400, "Cannot specify .stale")
 
 
-def test_a_path_that_cannot_be_printed_is_refused(asker, operations):
+def test_a_path_that_cannot_be_printed_is_rejected(asker, operations):
     for operation in operations:
         if operation.has_names:
             text = "Request path contains non-printable characters"
             asker.ask(operation.method, operation.target("a\x01b"), None, 400, text)
 
 
-def test_an_over_long_name_is_one_that_nothing_has(asker, operations):
+def test_an_overlong_name_is_not_found(asker, operations):
     for operation in operations:
         if not operation.has_names:
             continue
@@ -321,7 +321,7 @@ def test_an_over_long_name_is_one_that_nothing_has(asker, operations):
         asker.ask(operation.method, operation.target("n" * 5000, **query), None, status, text)
 
 
-def test_a_body_that_is_too_large_is_refused_unread(agent, asker, operations):
+def test_a_body_that_is_too_large_is_rejected_unread(agent, asker, operations):
     for operation in operations:
         if operation.method != "GET" and operation.path != "/v1/snapshot":
             connection = http.client.HTTPConnection(agent.address, agent.http, timeout=READY_S)
@@ -354,12 +354,12 @@ def try_examples(
     try_all()
 
 
-def test_every_operation_says_what_it_does(operations):
+def test_every_operation_has_a_summary(operations):
     assert not [operation for operation in operations if not operation.details["summary"]]
 
 
 @pytest.mark.parametrize("mode", GenerationMode, ids=lambda mode: mode.value)
-def test_whatever_is_asked_the_answer_is_as_described(disposable_agent, document, mode):
+def test_every_response_matches_the_openapi_document(disposable_agent, document, mode):
     description = Description(document)
     paths = {path: item for path, item in document["paths"].items() if path != _LEAVE}
     here = [one for one in paths[_JOIN]["put"]["parameters"] if one["name"] != "wan"]

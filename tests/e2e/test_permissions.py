@@ -94,7 +94,7 @@ def servers_need_a_join_token(one_of_each) -> None:
 
 
 @pytest.mark.usefixtures("servers_need_a_join_token")
-def test_only_the_stated_rights_open_each_endpoint(one_of_each):
+def test_each_endpoint_needs_exactly_the_declared_permissions(one_of_each):
     # The leader writes coordinates only every few seconds.
     wait_until(lambda: json.loads(one_of_each.client.send("GET", "/v1/coordinate/nodes", token=ROOT)[1]))
     wrong = {}
@@ -109,7 +109,7 @@ def test_only_the_stated_rights_open_each_endpoint(one_of_each):
     assert not wrong, pprint.pformat(wrong)
 
 
-def test_a_host_registers_what_its_files_define_by_its_token_for_that(one_of_each, tmp_path):
+def test_services_from_files_are_registered_with_the_config_file_token(one_of_each, tmp_path):
     put = one_of_each.client.put
     made = put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]})
     settings = {"retry_join": [one_of_each.agent.gossip_address]}
@@ -155,7 +155,7 @@ def test_a_host_registers_what_its_files_define_by_its_token_for_that(one_of_eac
         host.kill_workers()
 
 
-def test_an_agent_leaves_for_nobody_without_the_right_on_it(one_of_each):
+def test_leave_needs_write_permission_on_the_agent(one_of_each):
     for (resource, level), token in one_of_each.tokens.items():
         if (resource, level) != ("agent", "write"):
             assert is_denied(one_of_each.client.send("PUT", "/v1/agent/leave", token=token))

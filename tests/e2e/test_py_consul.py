@@ -35,7 +35,7 @@ def local(cluster: Cluster) -> consul.Consul:
     return consul.Consul(host=cluster.clients[0].address, port=cluster.clients[0].http)
 
 
-def test_kv(client):
+def test_the_kv_client_works(client):
     assert client.kv.get("foo")[1] is None
     assert client.kv.put("foo", "bar", flags=50) is True
     index, row = client.kv.get("foo")
@@ -65,7 +65,7 @@ def test_a_blocking_read_returns_when_another_client_writes(client, local):
     local.kv.delete("watched")
 
 
-def test_sessions_and_locks(client):
+def test_sessions_and_locks_work(client):
     key = f"lock/{uuid4()}"  # a lock that its session loses cannot be had anew at once
     first = client.session.create(name="first", ttl=600, lock_delay=0)
     second = client.session.create(node="s1", behavior="delete", checks=[])
@@ -89,7 +89,7 @@ def test_sessions_and_locks(client):
         client.kv.put(key, "a", acquire=first)
 
 
-def test_transactions(client):
+def test_transactions_work(client):
     put = {"KV": {"Verb": "set", "Key": "a", "Value": "dmFsdWU=", "Flags": 7}}
     get = {"KV": {"Verb": "get", "Key": "a"}}
     answer = client.txn.put([put, get])
@@ -101,7 +101,7 @@ def test_transactions(client):
     assert client.kv.delete("a") is True
 
 
-def test_catalog_and_health(client):
+def test_catalog_and_health_queries_work(client):
     service = {"Service": "app", "ID": "app#1", "Port": 3000, "Tags": ["a"]}
     check = {"Name": "up", "Status": "passing", "ServiceID": "app#1"}
     assert client.catalog.register("n1", "10.1.1.1", service=service, check=check) is True
@@ -126,7 +126,7 @@ def test_catalog_and_health(client):
     assert client.catalog.deregister("n1") is True
 
 
-def test_agent(local, cluster):
+def test_agent_queries_work(local, cluster):
     assert local.agent.self()["Config"]["NodeName"] == "c1"
     assert {member["Name"] for member in local.agent.members()} == {"s1", "s2", "s3", "c1"}
     assert local.agent.join(cluster.servers[1].gossip_address) is True
@@ -141,7 +141,7 @@ def test_agent(local, cluster):
         local.agent.force_leave("nobody")
 
 
-def test_services_and_checks_of_an_agent(local):
+def test_services_and_checks_can_be_registered(local):
     service = local.agent.service
     assert service.register("web", service_id="web-1", port=80, tags=["a"], check=Check.ttl("1h"), meta={"v": "1"})
     assert list(local.agent.services(filter_expr="Service == web")) == ["web-1"]
@@ -161,7 +161,7 @@ def test_services_and_checks_of_an_agent(local):
     wait_until(lambda: not local.health.service("web")[1])
 
 
-def test_config_entries_and_the_chains_they_make(client):
+def test_config_entries_and_discovery_chains_work(client):
     assert client.config.set("service-defaults", "shop", {"Protocol": "http"}) is True
     assert client.config.get("service-defaults", "shop")["Protocol"] == "http"
     assert [entry["Name"] for entry in client.config.list("service-defaults")] == ["shop"]
@@ -173,7 +173,7 @@ def test_config_entries_and_the_chains_they_make(client):
     assert client.config.get("service-defaults", "shop") is None
 
 
-def test_intentions_and_the_ca(client, local):
+def test_intentions_and_the_ca_work(client, local):
     rules = client.connect.intentions
     assert rules.upsert("web", "db", action="deny", description="no") is True
     assert rules.read("web", "db")["Action"] == "deny"
@@ -189,7 +189,7 @@ def test_intentions_and_the_ca(client, local):
     assert client.connect.ca.update_configuration("consul", configuration["Config"]) is True
 
 
-def test_prepared_queries(client):
+def test_prepared_queries_work(client):
     name = f"find-{uuid4()}"
     assert client.catalog.register("shops", "10.9.0.1", service={"Service": "shop", "Port": 80, "Tags": ["v1"]})
     made = client.query.create("shop", name=name, tags=["v1"], onlypassing=True, nearestn=2, ttl="10s")["ID"]
@@ -212,7 +212,7 @@ def failure_tolerance(client: consul.Consul) -> int:
         return 0
 
 
-def test_status_and_operator(client, cluster):
+def test_status_and_operator_queries_work(client, cluster):
     servers = {server.rpc_address for server in cluster.servers}
     assert client.status.leader() in servers
     assert set(client.status.peers()) == servers
@@ -225,7 +225,7 @@ def test_status_and_operator(client, cluster):
         client.operator.raft_remove_peer(address="127.0.0.9:8300")
 
 
-def test_what_needs_acls_says_that_they_are_disabled(client):
+def test_acl_endpoints_report_that_acls_are_disabled(client):
     for call in (client.acl.token.list, client.acl.policy.list, client.acl.bootstrap):
         with pytest.raises(ACLDisabled, match="ACL support disabled"):
             call()
@@ -233,7 +233,7 @@ def test_what_needs_acls_says_that_they_are_disabled(client):
         client.agent.token.set_default("secret")
 
 
-def test_a_snapshot_brings_back_what_was(client):
+def test_a_snapshot_restores_the_earlier_state(client):
     client.kv.put("kept", "1")
     saved = client.snapshot.save()
     client.kv.put("kept", "2")
@@ -241,7 +241,7 @@ def test_a_snapshot_brings_back_what_was(client):
     assert client.kv.get("kept")[1]["Value"] == b"1"
 
 
-def test_the_leadership_moves_when_asked(cluster):
+def test_leadership_is_transferred_on_request(cluster):
     before = cluster.leader()
     client = consul.Consul(host=before.address, port=before.http)
     assert client.operator.raft_transfer_leader() is True
@@ -249,13 +249,13 @@ def test_the_leadership_moves_when_asked(cluster):
     assert cluster.leader() is not before
 
 
-def test_events(client):
+def test_events_are_fired_and_listed(client):
     event = client.event.fire("deploy", body="7")
     assert event["Name"] == "deploy"
     wait_until(lambda: event["ID"] in {seen["ID"] for seen in client.event.list("deploy")[1]})
 
 
-def test_coordinates(client, cluster):
+def test_coordinates_are_listed(client, cluster):
     vector = {"Vec": [0.1] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 0.0001}
     assert client.coordinate.update("s1", vector) is True
     wait_until(lambda: "s1" in {row["Node"] for row in client.coordinate.nodes()[1]})

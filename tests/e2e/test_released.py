@@ -66,7 +66,7 @@ def test_every_row_of_a_released_backup_is_kept(release: str):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_log_is_judged_as_the_released_version_judged_it(release: str):
+def test_log_entries_give_the_same_results_as_in_the_released_version(release: str):
     """Else servers of two versions differ, and the one that is outvoted stops. A changed rule needs a line in
     mesh/model/formats.py.
     """

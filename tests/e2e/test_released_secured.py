@@ -85,7 +85,7 @@ def test_maintenance_takes_effect_although_a_stored_check_has_its_id(server):
     server.put(with_token("/v1/agent/maintenance?enable=false"), None)
 
 
-def test_stored_policies_are_enforced_and_an_invalid_allow_policy_admits_nobody(server, release):
+def test_stored_policies_are_enforced_and_an_invalid_allow_policy_admits_no_caller(server, release):
     def status(service: str, path: str = "/") -> int:
         try:
             return get("127.0.0.1", UPSTREAM_PORTS[service], path=path)[0]

@@ -145,7 +145,7 @@ spec:
 """
 
 
-def test_a_policy_lets_its_callers_send_what_it_names(mesh, apply):
+def test_a_policy_allows_only_the_requests_that_it_names(mesh, apply):
     apply(CANARY)
     mesh.wait(lambda: is_http(mesh, "orders"))
     apply(POLICY)
@@ -160,7 +160,7 @@ def test_a_policy_lets_its_callers_send_what_it_names(mesh, apply):
 
 
 @run_on(WORKERS)
-def test_who_counts_is_told_where_several_speak_of_one_service(mesh, apply):
+def test_the_winning_resource_is_named_when_several_apply_to_one_service(mesh, apply):
     splitter = "kind: service-defaults\nname: orders\nprotocol: http\n---\n"
     splitter += "kind: service-splitter\nname: orders\nsplits: [{weight: 100}]\n"
     apply(splitter)
@@ -218,7 +218,7 @@ def test_delete_keeps_what_a_newer_file_still_names(mesh, apply, tmp_path):
 
 
 @run_on(WORKERS)
-def test_what_cannot_happen_is_found(mesh, apply):
+def test_analyze_finds_rules_that_cannot_take_effect(mesh, apply):
     assert mesh.mesh("analyze") == ""
     ejecting = RESILIENCE.replace("maxEjectionPercent: 50", "maxEjectionPercent: 10")
     late = CANARY.replace("orders", "inventory").replace(
@@ -240,7 +240,7 @@ def test_what_cannot_happen_is_found(mesh, apply):
 
 
 @run_on(WORKERS)
-def test_what_becomes_of_a_request_is_explained(mesh, apply):
+def test_explain_describes_the_handling_of_a_request(mesh, apply):
     asked = ("explain", "-from", "web", "-to", "orders", "-path", "/x?y=z")
     plain = mesh.mesh(*asked)
     assert "No routing rules apply" in plain
@@ -267,7 +267,7 @@ spec:
 """
 
 
-def test_a_document_is_for_the_service_of_its_namespace(mesh, apply):
+def test_a_resource_applies_to_the_service_of_its_namespace(mesh, apply):
     told = apply(TEAPOT)
     assert (
         "vault is in the namespace production, not in default; use the host vault.production.svc.cluster.local" in told
@@ -327,7 +327,7 @@ def test_a_new_version_gets_all_requests_or_none(mesh, apply, load):
 
 
 @run_on(WORKERS)
-def test_a_canary_that_is_stopped_leaves_a_share_and_says_which(mesh, load):
+def test_a_stopped_canary_keeps_and_reports_its_share(mesh, load):
     command = [sys.executable, "-m", "agent", *CANARY_COMMAND, "-interval", "60s"]
     environment = {**os.environ, "MESH_HTTP_ADDR": f"{mesh.agent.address}:{mesh.agent.http}"}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as run:
@@ -371,7 +371,7 @@ def test_an_upstream_may_lead_out_of_the_mesh(mesh, apply):
 
 
 @run_on(WORKERS)
-def test_a_change_is_told_in_words(mesh, apply):
+def test_a_diff_describes_a_change_in_words(mesh, apply):
     apply(CANARY)
     proposed = CANARY.replace("weight: 90", "weight: 50").replace("weight: 10", "weight: 50")
     told = mesh.mesh("diff", "-f", "-", stdin=f"{proposed}---{POLICY}", status=2)
@@ -479,7 +479,7 @@ def test_a_route_to_an_undefined_subset_gets_a_warning(mesh):
 
 
 @run_on(WORKERS)
-def test_commands_tell_the_two_kinds_named_gateway_apart(mesh):
+def test_commands_distinguish_the_two_kinds_named_gateway(mesh):
     listener = {"name": "http", "port": 8099, "protocol": "HTTP"}
     other = manifest("Gateway", {"gatewayClassName": "mesh", "listeners": [listener]}, "twin")
     both = text_of(other, gateway(name="twin"))
@@ -492,7 +492,7 @@ def test_commands_tell_the_two_kinds_named_gateway_apart(mesh):
 
 
 @run_on(WORKERS)
-def test_an_owner_changes_each_of_its_entries_separately_and_nobody_else_can(mesh, apply):
+def test_only_its_owner_can_change_each_entry(mesh, apply):
     def change(kind, name, **fields):
         return {"Kind": kind, "Name": name, "Manifest": {"Kind": kind, "Name": name, **fields}}
 

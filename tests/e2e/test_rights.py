@@ -77,7 +77,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         process.stop()
 
 
-def test_without_a_token_there_is_little_and_a_wrong_one_is_an_error(agent):
+def test_an_anonymous_caller_sees_little_and_an_invalid_token_is_an_error(agent):
     answers = {"kv/other": 403, "catalog/services": 200, "kv/?recurse": 404, "status/leader": 200}
     assert {path: agent.ask("GET", path, headers={}).status for path in answers} == answers
     assert agent.ask("GET", "catalog/services", headers={}).body == {}
@@ -89,12 +89,12 @@ def test_without_a_token_there_is_little_and_a_wrong_one_is_an_error(agent):
             assert said.status == 200
 
 
-def test_the_initial_token_is_the_first_one(agent):
+def test_the_initial_token_counts_as_the_bootstrap(agent):
     said = agent.ask("PUT", "acl/bootstrap", headers={})
     assert (said.status, "reset index" in said.body) == (403, True)
 
 
-def test_a_token_may_be_sent_in_three_ways_of_which_the_first_counts(agent):
+def test_the_first_of_three_ways_to_send_a_token_wins(agent):
     bearer = {"Authorization": f"bearer {ROOT}"}
     assert agent.ask("GET", "kv/other", headers=bearer).status == 200
     assert agent.ask("GET", f"kv/other?token={ROOT}", headers={"X-Consul-Token": UNKNOWN}).status == 200
@@ -124,7 +124,7 @@ def test_a_tree_or_a_transaction_is_written_as_a_whole_or_not_at_all(agent):
     assert (said.status, [row["KV"]["Key"] for row in said.body["Results"]]) == (200, ["a/b"])
 
 
-def test_hidden_rows_change_neither_a_filtered_answer_nor_its_headers(agent):
+def test_hidden_rows_change_neither_a_filtered_result_nor_its_headers(agent):
     reader = agent.token('node_prefix "" { policy = "read" }\nservice "web" { policy = "read" }')
     told = []
     for selector in ('ServiceName == "db"', 'ServiceName != "db"'):
@@ -152,7 +152,7 @@ def test_a_token_that_is_revoked_while_its_query_waits_gets_no_data(agent):
         assert b"ACL not found" in response.read()
 
 
-def test_callers_that_ask_the_same_at_once_get_their_own_rows(agent):
+def test_identical_concurrent_queries_get_each_callers_own_rows(agent):
     readers = {
         name: agent.token(f'node_prefix "" {{ policy = "read" }}\nservice "{name}" {{ policy = "read" }}')
         for name in ("web", "db")
@@ -170,7 +170,7 @@ def test_callers_that_ask_the_same_at_once_get_their_own_rows(agent):
         assert all(pool.map(ask, ["web", "db"] * 20))
 
 
-def test_a_kept_query_shows_what_its_own_token_sees_and_never_the_token(agent):
+def test_a_stored_query_uses_its_own_token_and_never_shows_it(agent):
     reader = agent.token('node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }')
     query = {"Name": "find", "Service": {"Service": "db"}, "Token": reader}
     made = agent.ask("POST", "query", body=query).body["ID"]
@@ -182,7 +182,7 @@ def test_a_kept_query_shows_what_its_own_token_sees_and_never_the_token(agent):
     assert len(agent.ask("GET", "query/find/execute", headers={}).body["Nodes"]) == 1
 
 
-def test_a_service_s_own_token_registers_that_service_and_its_sidecar(agent):
+def test_a_services_own_token_registers_that_service_and_its_sidecar(agent):
     web = agent.token(ServiceIdentities=[{"ServiceName": "web"}])
     sidecar = {"Name": "web", "ID": "web-2", "Port": 81, "Connect": {"SidecarService": {}}}
     assert agent.ask("PUT", "agent/service/register", web, sidecar).status == 200
@@ -203,7 +203,7 @@ def test_a_service_s_own_token_registers_that_service_and_its_sidecar(agent):
     )
 
 
-def test_a_node_s_own_token_registers_that_node_alone(agent):
+def test_a_nodes_own_token_registers_that_node_alone(agent):
     n1 = agent.token(NodeIdentities=[{"NodeName": "n1", "Datacenter": "dc1"}])
 
     def register(node: str, **more: object) -> int:
@@ -212,7 +212,7 @@ def test_a_node_s_own_token_registers_that_node_alone(agent):
     assert [register("n1"), register("n2"), register("n1", Service={"Service": "web"})] == [200, 403, 403]
 
 
-def test_a_service_s_own_token_edits_its_defaults_and_leaves_audit_mode_alone(agent):
+def test_a_services_own_token_edits_its_defaults_and_leaves_audit_mode_alone(agent):
     shop = agent.token(ServiceIdentities=[{"ServiceName": "shop"}])
     plain = {"Kind": "service-defaults", "Name": "shop"}
     audited = plain | {"Meta": {"mesh-intentions": "audit"}}
@@ -229,7 +229,7 @@ def test_a_service_s_own_token_edits_its_defaults_and_leaves_audit_mode_alone(ag
     assert agent.ask("DELETE", "config/service-defaults/shop", shop).status == 403
 
 
-def test_writes_without_a_token_are_answered_and_never_appended(agent):
+def test_writes_without_a_token_get_a_response_and_are_never_appended(agent):
     def appended() -> int:
         return int(agent.ask("GET", "agent/self").body["Stats"]["raft"]["last_log_index"])
 
@@ -249,7 +249,7 @@ def test_writes_without_a_token_are_answered_and_never_appended(agent):
         assert appended() - before < 10, path  # the leader may write for itself meanwhile
 
 
-def test_without_a_token_neither_a_key_s_existence_nor_a_protocol_is_revealed(agent):
+def test_without_a_token_neither_a_keys_existence_nor_a_protocol_is_revealed(agent):
     gets = [agent.ask("PUT", "txn", "", [{"KV": {"Verb": "get", "Key": key}}])[:2] for key in ("other", "missing")]
     assert gets[0] == gets[1]
     rule = {"Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}
@@ -266,7 +266,7 @@ def test_an_intention_check_takes_service_read_or_intention_read(agent):
     assert (denied.status, "'service:read' on \"cart\"" in denied.body) == (403, True)
 
 
-def test_what_is_no_token_never_lets_anybody_in(agent):
+def test_a_malformed_token_grants_no_access(agent):
     for secret in ("<hidden>", "allow", "deny", "manage", "", "anonymous", " ", "null", "*"):
         said = agent.ask("GET", "kv/other", headers={"X-Consul-Token": secret.encode("latin-1")})
         assert said.status == 403, secret
@@ -274,7 +274,7 @@ def test_what_is_no_token_never_lets_anybody_in(agent):
     assert agent.ask("GET", "kv/other?token=root%0a").status in (200, 403)
 
 
-def test_mesh_check_says_what_a_token_may_not_look_at(agent):
+def test_mesh_check_reports_what_a_token_may_not_read(agent):
     for token, unknown in (("", "operator:read"), (ROOT, "")):
         # Without a token, almost nothing is checked.
         done = run_mesh(agent.process, "check", token=token, status=1 if unknown else 0)

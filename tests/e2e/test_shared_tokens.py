@@ -65,7 +65,7 @@ def replication(agent: AgentProcess) -> dict[str, object]:
     return json.loads(agent.request("GET", "/v1/acl/replication")[1])
 
 
-def test_a_token_of_the_primary_counts_in_both_until_it_is_deleted(agents, tmp_path):
+def test_a_token_of_the_primary_is_valid_in_both_datacenters_until_it_is_deleted(agents, tmp_path):
     here, _, client = agents
     rules = tmp_path / "rules.hcl"
     rules.write_text('key_prefix "app/" { policy = "write" }')
@@ -82,7 +82,7 @@ def test_a_token_of_the_primary_counts_in_both_until_it_is_deleted(agents, tmp_p
     wait_until(lambda: {status(agent, "/v1/kv/app/a", made["SecretID"]) for agent in agents} == {403})
 
 
-def test_the_second_says_where_its_tokens_are_from(agents):
+def test_the_secondary_reports_its_replication_source(agents):
     here, there, client = agents
     assert replication(here)["Enabled"] is False
     wait_until(lambda: replication(there)["Running"] and replication(there)["ReplicatedTokenIndex"])
@@ -95,7 +95,7 @@ def test_the_second_says_where_its_tokens_are_from(agents):
     assert text.startswith(b"ACL support disabled")
 
 
-def test_tokens_go_on_while_the_primary_is_away(agents):
+def test_tokens_work_while_the_primary_is_down(agents):
     here, there, client = agents
     local = json.loads(mesh(client, "acl", "token", "create", "-local", "-service-identity=web", "-format=json"))
     refusal = b'Permission denied: This is a local token in datacenter "dc2"'

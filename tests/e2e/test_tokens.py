@@ -81,7 +81,7 @@ def bearer(**claims):
 
 
 @run_on(WORKERS, *ALL_SIDES)
-def test_documents_say_whose_tokens_count_and_who_needs_one(mesh, issuer):
+def test_resources_specify_trusted_jwt_issuers_and_required_jwts(mesh, issuer):
     mesh.mesh("apply", "-f", "-", stdin=USERS % (ISSUER, issuer.url))
     mesh.wait(lambda: mesh.ask("/", of="api", headers=bearer()).seen.get("headers", {}).get("x-user") == "ann")
     assert mesh.ask("/", of="api").status == 200
@@ -120,7 +120,7 @@ def admins_only(mesh, issuer):
 
 
 @run_on(WORKERS, *ALL_SIDES)
-def test_intentions_ask_for_a_jwt_with_a_claim(mesh, admins_only):
+def test_intentions_require_a_jwt_with_a_claim(mesh, admins_only):
     assert "allow with a JWT" in mesh.mesh("intention", "list")
     mesh.wait(lambda: mesh.ask(of="api").status == 403)
     mesh.wait(lambda: mesh.ask(of="api", headers=bearer()).status == 200)
@@ -128,7 +128,7 @@ def test_intentions_ask_for_a_jwt_with_a_claim(mesh, admins_only):
 
 
 @run_on(WORKERS)  # Envoy does not report a JWT with an unknown key
-def test_intentions_ask_for_tokens_and_follow_the_issuers_keys(mesh, issuer, admins_only):
+def test_intentions_require_jwts_and_follow_the_issuers_keys(mesh, issuer, admins_only):
     mesh.wait(lambda: mesh.ask(of="api").status == 403)
     mesh.wait(lambda: mesh.ask(of="api", headers=bearer()).status == 200)
     issuer.text = jwks(jwk(key_id="two", number=1))

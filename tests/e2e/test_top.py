@@ -63,7 +63,7 @@ def agent(tmp_path: Path) -> Iterator[AgentProcess]:
 
 
 @pytest.mark.parametrize("end", ["key", "signal"])
-def test_a_terminal_is_given_back_as_it_was(agent: AgentProcess, end: str) -> None:
+def test_the_terminal_is_restored_on_exit(agent: AgentProcess, end: str) -> None:
     mesh = str(Path(sys.executable).with_name("mesh"))
     screen = Screen(mesh, "top", f"-http-addr={agent.url}")
     try:

@@ -121,7 +121,7 @@ def serving_workers(agent):
     return {worker["Pid"] for worker in json.loads(agent.get("/v1/agent/proxy/workers")) if worker["Listeners"]}
 
 
-def test_the_leaders_death_costs_no_request_and_writes_resume(world, load, stream):
+def test_the_leaders_death_fails_no_request_and_writes_resume(world, load, stream):
     leader = world.cluster.leader()
     leader.kill()
     # A write that was on its way to the dead leader may be answered with an error: nobody knows what became of it.
@@ -134,7 +134,7 @@ def test_the_leaders_death_costs_no_request_and_writes_resume(world, load, strea
     assert echoes(stream)
 
 
-def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, stream):
+def test_a_ca_rotation_fails_no_request_even_if_agents_are_down(world, load, stream):
     """The caller's agent and one server are away when the root changes, and the leader dies right after it."""
     caller, other = world.cluster.clients
     leader = world.cluster.leader()
@@ -164,7 +164,7 @@ def test_a_new_ca_root_costs_no_request_whoever_is_away_or_dies(world, load, str
 
 
 @run_on(WORKERS, *ALL_SIDES)
-def test_every_flip_of_an_intention_takes_effect(world):
+def test_every_change_of_an_intention_takes_effect(world):
     for action, status in (("deny", 403), ("allow", 200)) * 4:
         world.cluster.servers[0].intend("web", "api", action)
         wait_until(lambda status=status: {world.ask()[0] for _ in range(10)} == {status})
@@ -198,7 +198,7 @@ def test_routes_of_config_entries_take_effect_and_their_removal_restores(world, 
 
 
 @run_on(WORKERS, *ALL_SIDES)
-def test_a_rate_limit_is_the_hosts_however_many_workers_it_has(world):
+def test_a_rate_limit_is_shared_by_all_workers_of_a_host(world):
     agent = world.web
     limit = {"RequestsPerSecond": 2, "RequestsMaxBurst": 5}
     limited = {"Kind": "service-defaults", "Name": "api", "Protocol": "http", "RateLimits": {"InstanceLevel": limit}}
@@ -245,7 +245,7 @@ def test_a_deny_closes_matching_streams_and_leaves_other_traffic_alone(world, lo
     assert load.failures == []
 
 
-def test_every_agent_knows_who_calls_whom_and_what_has_changed(world, load):
+def test_every_agent_reports_the_service_graph_and_recent_changes(world, load):
     """Also one that was away when it happened."""
 
     def edge(agent):
@@ -273,7 +273,7 @@ def test_every_agent_knows_who_calls_whom_and_what_has_changed(world, load):
 
 
 @run_on(*ALL_SIDES)
-def test_an_application_that_dies_costs_no_request(world, load):
+def test_an_application_that_dies_fails_no_request(world, load):
     """The callee's sidecar marks its 503, and the caller's sidecar retries at the other instance."""
     world.apps["c2"].stop()
     load.wait(100)
@@ -292,7 +292,7 @@ def test_a_killed_worker_is_replaced_and_serves_what_the_last_one_did(world):
 
 
 @run_on(WORKERS)  # the test without servers kills Envoy
-def test_an_instance_whose_worker_dies_costs_no_request(world, load):
+def test_an_instance_whose_worker_dies_fails_no_request(world, load):
     other = world.cluster.clients[1]
     before = other.worker_pid()
     os.kill(before, signal.SIGKILL)
@@ -317,7 +317,7 @@ def test_workers_are_replaced_through_the_api_without_a_failed_request(world, lo
 
 
 @run_on(WORKERS, *ALL_SIDES)
-def test_an_instance_that_leaves_in_order_costs_no_request(world, load):
+def test_an_instance_that_leaves_gracefully_fails_no_request(world, load):
     other = world.cluster.clients[1]
     for service in ("api", "echo"):
         other.put(f"/v1/agent/service/deregister/{service}", None)
@@ -364,7 +364,7 @@ def test_a_killed_agents_worker_serves_on_and_the_next_agent_takes_it_over(world
 
 
 @pytest.mark.usefixtures("retried_resets")  # one instance's sidecars crash under load
-def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, load, stream):
+def test_sidecars_serve_open_and_new_connections_with_all_servers_down(world, load, stream):
     for server in world.cluster.servers:
         server.kill()
     load.wait(300)
@@ -395,7 +395,7 @@ def test_with_all_servers_dead_sidecars_serve_on_and_new_connections_too(world, 
     world.wait_instances("c1", "c2")
 
 
-def test_everyone_stops_in_time_and_has_logged_no_traceback(tmp_path):
+def test_all_processes_stop_in_time_and_log_no_traceback(tmp_path):
     with meshed(tmp_path, "-proxy-workers=1", servers=1, clients=1) as world:
         wait_new_stream(world)
         world.cluster.stop()

@@ -121,11 +121,11 @@ def test_a_server_may_speak_first(world: World) -> None:
     assert world.greets()
 
 
-def test_what_is_outside_of_the_mesh_is_reached_as_before(world: World) -> None:
+def test_destinations_outside_the_mesh_stay_reachable(world: World) -> None:
     assert world.ask(world.outside.address, 80) == (200, b"outside")
 
 
-def test_an_intention_cuts_and_restores(world: World) -> None:
+def test_an_intention_denies_and_allows_traffic_again(world: World) -> None:
     for action, status in (("deny", 0), ("allow", 200)):
         world.agents[world.web].intend("web", "api", action)
         wait_until(lambda status=status: world.ask(world.virtual_address("api"), 80)[0] == status)
@@ -172,7 +172,7 @@ def test_a_service_is_loaded_at_its_first_use_and_stays_loaded(world: World) -> 
     assert on_demand() == {"api": False, "mail": False, "web": True}
 
 
-def test_an_excluded_port_goes_round_the_mesh_and_removal_restores(world: World) -> None:
+def test_an_excluded_port_bypasses_the_mesh_and_removal_ends_redirection(world: World) -> None:
     assert world.redirect(world.web, "-service=web", "-exclude-outbound-port=8080").exit_code == 0
     assert world.ask(world.api.address, 8080)[0] == 0  # in clear, which api's sidecar refuses
     assert world.ask(world.virtual_address("api"), 8080) == (200, b"api")

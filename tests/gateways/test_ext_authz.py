@@ -176,7 +176,7 @@ def routed(mesh, caller, *filters, until):
         )
 
 
-def test_a_rule_asks_a_grpc_provider(mesh):
+def test_a_rule_calls_a_grpc_provider(mesh):
     check = external_auth("GRPC", grpc={"allowedHeaders": ["Authorization"]}, forwardBody={"maxSize": 4})
     for caller in mesh.callers:
         with routed(mesh, caller, check, until=401):
@@ -258,7 +258,7 @@ def test_a_grpc_provider_that_fails_or_hangs_denies_unless_it_fails_open(mesh, f
 
 
 @needs("oauth2-proxy")
-def test_oauth2_proxy_redirects_strangers_and_names_users(mesh, tmp_path):
+def test_oauth2_proxy_redirects_anonymous_requests_and_names_users(mesh, tmp_path):
     address, issuer = mesh.addresses["login"], "http://127.0.0.1:9"  # only browsers would go there
     (tmp_path / "users").write_text("ann:{SHA}" + base64.b64encode(hashlib.sha1(b"secret").digest()).decode())
     flags = (

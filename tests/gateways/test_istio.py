@@ -158,7 +158,7 @@ def rows(folder):
     ]  # fmt: skip
 
 
-def test_every_supported_field_has_a_row(folder):
+def test_every_supported_field_has_a_test_case(folder):
     assert uncovered(ISTIO_GATEWAY, rows(folder)) == set()
 
 

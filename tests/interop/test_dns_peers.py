@@ -75,7 +75,7 @@ def test_dig_reads_every_form(agent, name, kind, wanted):
     assert [line for line in wanted if line not in found] == [], found
 
 
-def test_dig_asks_again_over_tcp_when_an_answer_was_cut(agent):
+def test_dig_retries_over_tcp_when_an_answer_is_truncated(agent):
     found = dig(agent, "+noedns", "web.service.consul")
     assert "Truncated, retrying in TCP mode." in found
     assert found.count("IN A 10.0.0.") == 4

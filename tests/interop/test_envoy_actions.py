@@ -40,7 +40,7 @@ def _compared(received, target, response):
     return {"target": target, "asked": asked, "answered": (status, _without(headers, _OWN_RESPONSE_HEADERS), body)}
 
 
-def test_envoy_and_we_do_the_same_with_a_request(tmp_path):
+def test_envoy_and_mesh_apply_the_same_actions_to_a_request(tmp_path):
     rng = random.Random(SEED)
     tables = [make_table(rng) for _ in range(TABLES)]
     with both(tmp_path, tables) as (recorder, theirs, ours):
@@ -55,7 +55,7 @@ def test_envoy_and_we_do_the_same_with_a_request(tmp_path):
                 assert found == expected, (request, table)
 
 
-def test_weights_are_shares_on_both_sides(tmp_path):
+def test_weights_give_the_same_shares_in_both_proxies(tmp_path):
     split = Forward((WeightedTarget("api", 3), WeightedTarget("other", 1)))
     request = b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"
     with both(tmp_path, [RouteTable((VirtualHost((Rule(split),), "all"),))]) as (recorder, *sides):

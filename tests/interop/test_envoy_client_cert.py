@@ -57,7 +57,7 @@ def listener(name, port, mode, fields, authority, leaf):
     return {"name": name, **endpoint(port), "filter_chains": chains}
 
 
-def test_an_application_hears_the_same_of_its_caller(tmp_path):
+def test_both_proxies_forward_the_same_client_certificate_details(tmp_path):
     authority, address = Authority(), loopback_address()
     api, web = authority.leaf("api"), authority.leaf("web")
     cases = [(mode, fields) for mode in MODES for fields in FIELDS]

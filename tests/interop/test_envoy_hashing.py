@@ -126,7 +126,7 @@ def _get(connection, path, query, headers):
 
 @pytest.mark.parametrize("kind", ["ring_hash", "maglev"])
 @pytest.mark.parametrize("weights", WEIGHTS)
-def test_envoy_and_we_send_the_same_request_to_the_same_endpoint(envoy, kind, weights):
+def test_envoy_and_mesh_hash_a_request_to_the_same_endpoint(envoy, kind, weights):
     port, hosts = envoy
     connection = HTTPConnection("127.0.0.1", port, timeout=LIMIT_S)
     choose = _ours(kind, WEIGHTS[weights], hosts, HashPolicy("header", "x-key"), HashPolicy("query", "q"))
@@ -144,7 +144,7 @@ def test_envoy_and_we_send_the_same_request_to_the_same_endpoint(envoy, kind, we
     connection.close()
 
 
-def test_envoy_and_we_make_and_read_cookies_alike(envoy):
+def test_envoy_and_mesh_generate_and_read_cookies_alike(envoy):
     port, hosts = envoy
     connection = HTTPConnection("127.0.0.1", port, timeout=LIMIT_S)
     policy = HashPolicy("cookie", "sid", ttl_s=90.0, cookie_path="/shop")
@@ -163,7 +163,7 @@ def test_envoy_and_we_make_and_read_cookies_alike(envoy):
     connection.close()
 
 
-def test_an_empty_cookie_is_none_to_both(envoy):
+def test_both_proxies_treat_an_empty_cookie_as_missing(envoy):
     port, _ = envoy
     connection = HTTPConnection("127.0.0.1", port, timeout=LIMIT_S)
     request_hash = compile_request_hash((HashPolicy("cookie", "sid", ttl_s=90.0),), random.Random(1))

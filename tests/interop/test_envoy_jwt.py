@@ -47,7 +47,7 @@ def configuration(port, keys):
     }
 
 
-def test_envoy_and_we_answer_alike(tmp_path):
+def test_envoy_and_mesh_respond_alike_to_jwts(tmp_path):
     (port,) = free_ports(1)
     now_s, keys = time.time(), jwks()
     callers = Callers([TokenRule(issuer=ISSUER, audiences=("api",), keys=keys)], ())

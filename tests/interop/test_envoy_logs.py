@@ -293,7 +293,7 @@ def tcp_cases(port_of, dead_port):
 
 
 @pytest.mark.parametrize("cases", [http_cases, tcp_cases])
-def test_envoy_logs_what_we_log(tmp_path, cases):
+def test_envoy_and_mesh_log_the_same_values(tmp_path, cases):
     with contextlib.ExitStack() as stack:
         dead = stack.enter_context(socket.socket())
         dead.bind(("127.0.0.1", 0))  # it does not listen

@@ -132,7 +132,7 @@ def _random_policy(rng):
     )
 
 
-def test_envoy_counts_and_ejects_as_we_do(tmp_path):
+def test_envoy_and_mesh_count_and_eject_alike(tmp_path):
     rng = random.Random(SEED)
     policies = {f"c{number}x": _random_policy(rng) for number in range(POLICIES)}
     with hosts(HOSTS) as (ports, dead):
@@ -219,7 +219,7 @@ def _batch_agrees(rng, peer, name, policy):
     return True
 
 
-def test_envoy_judges_by_statistics_as_we_do(tmp_path):
+def test_envoy_and_mesh_eject_by_statistics_alike(tmp_path):
     rng = random.Random(SEED)
     policies = {
         "rate": _statistics_policy(rng),

@@ -56,7 +56,7 @@ def ours(case):
     return policy.verdict(case.source, case.head).allowed
 
 
-def test_envoy_and_we_decide_alike(tmp_path):
+def test_envoy_and_mesh_authorize_alike(tmp_path):
     sets, requests = cases(random.Random(SEED), repeats=False)
     with envoy_policies(tmp_path, sets) as envoy:
         for number, case in requests:

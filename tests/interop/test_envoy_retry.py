@@ -71,7 +71,7 @@ def _expected(headers, answer):
     return retries, int(verdict == "limit_exceeded")
 
 
-def test_envoy_retries_what_we_retry(tmp_path):
+def test_envoy_and_mesh_retry_the_same_requests(tmp_path):
     rng = random.Random(SEED)
     with hosts(1) as (ports, dead):
         clusters = [_cluster("alive", ports[0]), _cluster("dead", dead)]

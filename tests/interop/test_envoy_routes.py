@@ -21,7 +21,7 @@ SEED = int(os.environ.get("ROUTE_SEED", "1"))
 REQUESTS = 25
 
 
-def test_envoy_and_we_choose_the_same_rule(tmp_path):
+def test_envoy_and_mesh_choose_the_same_rule(tmp_path):
     rng = random.Random(SEED)
     tables = [make_table(rng, plain=True) for _ in range(TABLES)]
     found = 0
@@ -45,7 +45,7 @@ def _names_and_values(rng):
     }
 
 
-def test_consuls_header_conditions_hold_where_those_of_its_envoy_do(tmp_path):
+def test_consuls_header_conditions_match_as_in_consuls_envoy(tmp_path):
     """Inverted ones above all: of a header that is missing, only its absence holds."""
     rng = random.Random(SEED)
     conditions = [make_header(rng) for _ in range(200)]

@@ -77,7 +77,7 @@ def test_messages_and_metadata_go_both_ways(world):
         assert ("x-last-bin", b"\0\xff\n") in call.trailing_metadata()
 
 
-def test_streams_of_either_side(world):
+def test_client_and_server_streams_work(world):
     channel = world[0]
     sizes = (27_182, 8, 1_828, 45_904)
     collected = channel.stream_unary("/test.Service/collect")((b"m" * size for size in sizes), timeout=TIMEOUT_S)
@@ -99,7 +99,7 @@ def ping_pong(channel, asked):
     return channel.stream_stream("/test.Service/echo")(messages(), timeout=TIMEOUT_S), more
 
 
-def test_each_message_of_a_stream_goes_on_at_once(world):
+def test_each_message_of_a_stream_is_forwarded_immediately(world):
     asked = []
     call, more = ping_pong(world[0], asked)
     for number in range(20):
@@ -123,7 +123,7 @@ def test_a_cancelled_call_ends_at_the_server_as_well(world):
     more.release()
 
 
-def test_a_deadline_ends_a_call_that_gets_no_answer(world):
+def test_a_deadline_ends_a_call_that_gets_no_response(world):
     call, more = None, threading.Event()
 
     def never():

@@ -30,13 +30,13 @@ _QUIET = ("mesh_target_unserved_total", "== 0")  # what is empty, or 0, while al
 
 
 @needs("promtool")
-def test_alerts_say_what_they_should() -> None:
+def test_alerts_fire_as_expected() -> None:
     for command in (("check", "rules", _MONITORING / "alerts.yml"), ("test", "rules", _HERE / "alerts_test.yml")):
         result = subprocess.run(["promtool", *map(str, command)], capture_output=True, text=True, timeout=60)
         assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_grafana_knows_everything_in_the_dashboard() -> None:
+def test_the_dashboard_is_valid_for_grafana() -> None:
     from grafana_foundation_sdk.cog.encoder import JSONEncoder
     from grafana_foundation_sdk.models.dashboard import Dashboard
 

@@ -57,7 +57,7 @@ def test_a_redirection_is_shown_with_its_exceptions_until_it_is_removed(host: Ho
     assert run(host, "-remove", "-service=web").stdout == "Nothing is redirected to web-sidecar-proxy.\n"
 
 
-def test_ipv6_is_taken_when_it_is_asked_for(host: Host) -> None:
+def test_ipv6_is_redirected_on_request(host: Host) -> None:
     networks = ["-exclude-outbound-cidr=fd00::/8", "-exclude-outbound-cidr=10.0.0.0/8"]
     run(host, "-service=web", "-proxy-uid=nobody", *_PORTS, *networks)
     assert (show(host)[0]["IPv6"], show(host)[0]["ExcludedNetworks"]) == (False, ["10.0.0.0/8"])
@@ -66,7 +66,7 @@ def test_ipv6_is_taken_when_it_is_asked_for(host: Host) -> None:
     assert "everybody but nobody, IPv6 too" in run(host, "-show").stdout
 
 
-def test_run_again_it_replaces_what_it_did(host: Host) -> None:
+def test_a_second_run_replaces_the_rules(host: Host) -> None:
     for port in (5432, 5433):
         run(host, "-service=web", "-proxy-uid=nobody", *_PORTS, f"-exclude-outbound-port={port}")
     (only,) = show(host)
@@ -81,7 +81,7 @@ def test_a_dry_run_prints_what_nft_takes_and_changes_nothing(host: Host) -> None
     assert show(host) == []
 
 
-def test_the_user_is_whoever_listens_and_without_a_listener_nothing_is_cut_off(host: Host) -> None:
+def test_the_user_is_that_of_the_listener_and_without_one_nothing_is_redirected(host: Host) -> None:
     refused = run(host, "-service=web", *_PORTS, status=1)
     assert "nothing listens on port 15001 for web-sidecar-proxy" in refused.output
     assert show(host) == []
@@ -91,7 +91,7 @@ def test_the_user_is_whoever_listens_and_without_a_listener_nothing_is_cut_off(h
 
 
 @pytest.mark.parametrize("named", [[], ["-proxy-uid=100002"]])
-def test_whoever_listens_in_the_sidecar_s_place_gets_nothing(host: Host, named: list[str]) -> None:
+def test_another_program_on_the_sidecars_port_gets_no_traffic(host: Host, named: list[str]) -> None:
     with host.listen("127.0.0.1", 15001, user_id=100001), host.listen("0.0.0.0", 21000, user_id=100002):
         refused = run(host, "-service=web", *_PORTS, *named, status=1).output
     assert "100001 listens on port 15001, but 100002 runs web-sidecar-proxy" in refused
@@ -135,7 +135,7 @@ def test_an_agent_that_starts_later_or_on_another_port_is_reported(host: Host) -
     assert problems(9301, 9300) == []
 
 
-def test_callers_of_ssh_are_never_taken(host: Host) -> None:
+def test_ssh_connections_are_never_redirected(host: Host) -> None:
     run(host, "-service=bastion", "-proxy-uid=nobody", *_PORTS, "-service-port=22")
     assert show(host)[0]["ServicePort"] == 0
 
@@ -150,7 +150,7 @@ def test_two_services_need_users_and_ports_of_their_own(host: Host) -> None:
 
 
 @pytest.mark.parametrize("by_path", [False, True])
-def test_another_network_namespace_has_a_name_or_a_path(host: Host, by_path: bool) -> None:
+def test_another_network_namespace_is_given_by_name_or_path(host: Host, by_path: bool) -> None:
     with hosts(1) as (other,):
         there = f"/run/netns/{other.namespace}" if by_path else other.namespace
         run(host, f"-netns={there}", "-service=web", "-proxy-uid=nobody", *_PORTS)
@@ -158,7 +158,7 @@ def test_another_network_namespace_has_a_name_or_a_path(host: Host, by_path: boo
         assert len(show(other)) == 1
 
 
-def test_root_s_own_sidecar_leaves_root_s_applications_alone_and_says_so(host: Host) -> None:
+def test_a_sidecar_that_runs_as_root_exempts_roots_applications_with_a_warning(host: Host) -> None:
     assert "the sidecar runs as root" in run(host, "-service=web", "-proxy-uid=root", *_PORTS).output
 
 
@@ -181,7 +181,7 @@ def test_a_table_that_was_changed_by_hand_is_shown_as_such_and_can_be_removed(ho
         (["-exclude-uid=4294967295"], "user ID 4294967295 is not between"),
     ],
 )
-def test_wrong_usage_is_named(host: Host, flags: list[str], problem: str) -> None:
+def test_usage_errors_are_reported(host: Host, flags: list[str], problem: str) -> None:
     named = ["-service=web", "-proxy-uid=nobody", *_PORTS, *flags] if flags else []
     assert problem in run(host, *named, status=1).output
     assert show(host) == []
@@ -199,7 +199,7 @@ def test_without_nft_the_package_is_named(host: Host, monkeypatch: pytest.Monkey
         assert "install the package nftables" in run(host, "-show", status=1).output
 
 
-def test_without_the_right_to_change_the_network_it_says_who_has_it() -> None:
+def test_missing_network_privileges_are_reported_with_a_fix() -> None:
     command = ["setpriv", "--inh-caps=-net_admin", "--bounding-set=-net_admin", sys.executable, "-m", "agent"]
     result = subprocess.run(
         [*command, "redirect-traffic", "-show"],

@@ -71,7 +71,7 @@ def inbound(**fields) -> Redirection:
     return Redirection(proxy_id="web-sidecar-proxy", service_port=8080, inbound_port=21000, **fields)
 
 
-def test_connections_go_to_the_sidecar_but_for_those_excluded(listeners: Listeners) -> None:
+def test_connections_go_to_the_sidecar_unless_excluded(listeners: Listeners) -> None:
     with hosts(2) as (here, there):
         listeners.listen(here, "127.0.0.1", 15001, "sidecar")
         listeners.listen(here, "127.0.0.1", 8080, "application")
@@ -102,7 +102,7 @@ def test_connections_go_to_the_sidecar_but_for_those_excluded(listeners: Listene
         assert listeners.taker(here, there.address, 80) == "application"
 
 
-def test_ipv6_goes_to_a_sidecar_that_takes_it_but_for_what_is_excluded(listeners: Listeners) -> None:
+def test_ipv6_goes_to_a_sidecar_that_supports_it_unless_excluded(listeners: Listeners) -> None:
     with hosts(2) as (here, there):
         listeners.listen(here, "::1", 15001, "sidecar")
         listeners.listen(here, "::1", 8080, "application")
@@ -119,7 +119,7 @@ def test_ipv6_goes_to_a_sidecar_that_takes_it_but_for_what_is_excluded(listeners
         assert listeners.taker(here, there.address_v6, 80) == "application"
 
 
-def test_virtual_addresses_go_to_the_sidecar_whatever_is_excluded(listeners: Listeners) -> None:
+def test_virtual_addresses_go_to_the_sidecar_despite_exclusions(listeners: Listeners) -> None:
     with hosts(1) as (here,):
         listeners.listen(here, "127.0.0.1", 15001, "sidecar")
         with here.entered():
@@ -128,7 +128,7 @@ def test_virtual_addresses_go_to_the_sidecar_whatever_is_excluded(listeners: Lis
         assert listeners.taker(here, "240.0.0.1", 443) == "sidecar"
 
 
-def test_callers_of_the_service_reach_its_sidecar_and_others_what_they_called(listeners: Listeners) -> None:
+def test_only_callers_of_the_service_are_redirected_to_its_sidecar(listeners: Listeners) -> None:
     with hosts(2) as (here, there):
         listeners.listen(here, "0.0.0.0", 21000, "sidecar")
         for port in (8080, 22):
@@ -153,7 +153,7 @@ def test_ipv6_is_no_way_around_a_sidecar_that_listens_on_ipv4(listeners: Listene
             there.connect(here.address_v6, 8080)
 
 
-def test_what_a_host_forwards_is_not_its_callers_traffic(listeners: Listeners) -> None:
+def test_forwarded_traffic_is_not_redirected(listeners: Listeners) -> None:
     with hosts(3) as (router, caller, callee):
         listeners.listen(router, "0.0.0.0", 21000, "sidecar")
         listeners.listen(callee, "0.0.0.0", 8080, "application")
@@ -169,7 +169,7 @@ def test_what_a_host_forwards_is_not_its_callers_traffic(listeners: Listeners) -
         assert listeners.taker(caller, router.address, 8080) == "sidecar"
 
 
-def test_docker_s_rules_for_the_same_port_come_after_ours(listeners: Listeners) -> None:
+def test_dockers_rules_for_the_same_port_come_after_ours(listeners: Listeners) -> None:
     chain = "chain PREROUTING { type nat hook prerouting priority -100; tcp dport 8080 redirect to :80; };"
     with hosts(2) as (here, there):
         listeners.listen(here, "0.0.0.0", 21000, "sidecar")
@@ -251,7 +251,7 @@ REDIRECTIONS = st.builds(
 )
 
 
-def test_the_kernel_takes_every_redirection_and_gives_it_back() -> None:
+def test_the_kernel_accepts_and_lists_every_redirection() -> None:
     @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
     @given(REDIRECTIONS)
     def check(wanted: Redirection) -> None:

@@ -193,7 +193,7 @@ def status(driver: GossipDriver, name: str) -> str | None:
     return {member.name: member.status for member in driver.members()}.get(name)
 
 
-async def test_five_and_five_see_each_other_join_change_speak_rotate_keys_leave_and_fail(tmp_path):
+async def test_five_mesh_and_five_serf_agents_interoperate(tmp_path):
     with octet(79) as net, ExitStack() as stack:
         encrypt = f"-encrypt={text(KEY)}"
         serfs = [
@@ -297,7 +297,7 @@ async def rotate_keys(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
 
 
 @needs_namespaces
-def test_agents_of_ours_survive_packet_loss_as_long_as_real_ones(tmp_path):
+def test_mesh_agents_survive_packet_loss_as_long_as_serf_agents(tmp_path):
     """In clear text. All are on one host, whose kernel drops every fifth packet."""
     theirs, own = {"serf1", "serf2", "serf3"}, {"mesh1", "mesh2", "mesh3"}
     with hosts(1) as (host,), host.entered(), ExitStack() as stack:

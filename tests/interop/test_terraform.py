@@ -31,7 +31,7 @@ SETTINGS = 'provider_installation {{ filesystem_mirror {{ path = "{}/plugins" }}
 
 
 @pytest.mark.skipif(not _TOFU.exists(), reason="needs `.ci/install terraform`")
-def test_terraform_makes_one_of_each_and_finds_it_as_it_was(tmp_path: Path) -> None:
+def test_terraform_creates_each_resource_and_finds_no_drift(tmp_path: Path) -> None:
     agent = AgentProcess("dev", tmp_path, "-dev", settings={"acl": ACL})
     agent.start()
     try:

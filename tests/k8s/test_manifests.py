@@ -123,7 +123,7 @@ def test_the_api_server_accepts_every_file():
         kubectl("apply", "--dry-run=server", "--validate=strict", "--kustomize", str(ROOT / folder))
 
 
-def test_apply_ends_in_a_closed_mesh_where_an_intention_lets_a_call_through(installed):
+def test_applying_the_manifests_gives_a_hardened_mesh_where_an_intention_allows_a_call(installed):
     mesh("intention", "delete", "web", "api")
     eventually(call, refused)
     allow_calls()
@@ -149,7 +149,7 @@ CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "da
     ],
     ids=lambda value: value if isinstance(value, str) and " " not in value else "",
 )
-def test_a_server_says_what_to_do_about_a_mistake(installed, mistake, change, said):
+def test_a_server_reports_how_to_fix_a_configuration_error(installed, mistake, change, said):
     """One more server, with the mistake."""
     kubectl("create", "secret", "generic", "mesh-wrong", '--from-literal=encrypt.hcl=encrypt = "x"', fails=True)
     spec = json.loads(kubectl("get", "statefulset/mesh", "--output=json"))["spec"]["template"]["spec"]
@@ -182,7 +182,7 @@ def ready_servers():
     }
 
 
-def test_all_servers_are_replaced_at_once(installed):
+def test_all_servers_are_replaced_concurrently(installed):
     before = eventually(ready_servers, lambda pods: len(pods) == 3)
     with under_load(calls=5, writes=20) as found:
         # kubectl's own wait may never end when a new pod has the name by then.
@@ -202,7 +202,7 @@ def test_an_application_is_updated_three_times(installed):
     assert not found["calls"]["failed"]
 
 
-def test_a_tenth_of_a_processor_is_enough_in_the_end(installed):
+def test_a_tenth_of_a_cpu_is_enough_to_become_ready(installed):
     limit = [{"op": "add", "path": "/spec/template/spec/initContainers/0/resources/limits", "value": {"cpu": "100m"}}]
     kubectl("patch", "deploy/web", "--type=json", f"--patch={json.dumps(limit)}")
     try:

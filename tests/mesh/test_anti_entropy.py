@@ -63,7 +63,7 @@ def test_empty_catalog_gets_the_node_then_services_with_their_checks_then_other_
     )
 
 
-def test_nothing_to_do_when_the_catalog_says_the_same():
+def test_nothing_is_written_when_the_catalog_is_in_sync():
     catalog = Catalog(Register(NODE, WEB, (WEB_CHECK,)))
     assert catalog.plan([WEB], [WEB_CHECK]) == ()
 

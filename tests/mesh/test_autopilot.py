@@ -12,7 +12,7 @@ def follower(**changes: object) -> ServerFacts:
     return ServerFacts("b", **{**facts, **changes})
 
 
-def test_a_healthy_server_is_alive_heard_and_close_to_the_end_of_the_log() -> None:
+def test_a_healthy_server_is_alive_in_contact_and_close_to_the_end_of_the_log() -> None:
     for changes, is_healthy in (
         ({}, True),
         ({"is_alive": False}, False),
@@ -25,7 +25,7 @@ def test_a_healthy_server_is_alive_heard_and_close_to_the_end_of_the_log() -> No
         assert health["b"].is_healthy is is_healthy, changes
 
 
-def test_a_vote_comes_after_ten_healthy_seconds_in_a_row() -> None:
+def test_a_server_is_promoted_after_ten_healthy_seconds() -> None:
     autopilot = Autopilot()
 
     def votes_at(now: float, **changes: object) -> bool:
@@ -40,7 +40,7 @@ def test_a_vote_comes_after_ten_healthy_seconds_in_a_row() -> None:
     assert votes_at(26.0)
 
 
-def test_dead_voters_go_only_while_enough_living_ones_are_a_quorum_without_them() -> None:
+def test_dead_voters_are_removed_only_while_the_live_ones_form_a_quorum() -> None:
     assert not may_lose_one(3, 2, 3)
     assert may_lose_one(4, 3, 3)
     assert may_lose_one(3, 2, 2)

@@ -7,7 +7,7 @@ def at(seconds):
     return Coordinate((seconds, *[0.0] * 7), height=0.0)
 
 
-def test_datacenters_are_as_far_as_half_of_their_servers():
+def test_the_distance_between_datacenters_is_the_median_of_their_servers():
     members = [
         ("far", at(0.3)),
         ("one-stray", at(0.1)),

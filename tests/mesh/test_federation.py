@@ -21,7 +21,7 @@ def server(name, *, alive=True, left=False, formats=LEVEL, cluster_id="a"):
         ((server("one"), server("two", formats=27)), "two runs an earlier release"),
     ],
 )
-def test_nothing_is_imported_from_such_servers(servers, problem):
+def test_nothing_is_imported_from_unsuitable_servers(servers, problem):
     assert problem in import_problem(servers)
 
 

@@ -40,14 +40,14 @@ def test_alias_takes_the_worst_of_its_target():
     assert (result.status, result.output) == ("critical", 'Aliased check "x" failing: down')
 
 
-def test_alias_of_nothing_passes_and_of_a_missing_target_does_not():
+def test_an_alias_of_a_target_without_checks_passes_and_of_a_missing_target_fails():
     assert alias_result([], target="x", target_exists=True).output == "No checks found."
     assert alias_result([check("passing")], target="x", target_exists=True).output == "All checks passing."
     missing = alias_result([check("passing")], target='Service "x"', target_exists=False)
     assert (missing.status, missing.output) == ("critical", 'Service "x" could not be found')
 
 
-def test_without_thresholds_every_result_counts_at_once():
+def test_without_thresholds_every_result_applies_immediately():
     thresholds = Thresholds()
     for status in ("critical", "passing", "warning", "critical"):
         assert thresholds.record(status) == status

@@ -52,13 +52,13 @@ def test_folding_is_idempotent_and_keeps_the_length(name):
         (server_spiffe_id("t.consul", "dc1"), "spiffe://t.consul/agent/server/dc/dc1", None, "dc1"),
     ],
 )
-def test_identities_survive_their_text(identity, text, service, datacenter):
+def test_identities_round_trip_through_their_uri(identity, text, service, datacenter):
     assert str(identity) == text
     assert parse_spiffe_id(text) == identity
     assert (identity.service, identity.datacenter) == (service, datacenter)
 
 
-def test_other_paths_speak_for_nobody():
+def test_other_spiffe_paths_give_no_identity():
     identity = parse_spiffe_id("spiffe://t.consul/something/else")
     assert (identity.service, identity.datacenter) == (None, None)
     assert parse_spiffe_id("spiffe://t.consul/ns/other/dc/dc1/svc/web").service is None
@@ -92,13 +92,13 @@ def test_other_paths_speak_for_nobody():
         "spiffe://" + "t" * 256 + "/a",
     ],
 )
-def test_what_is_no_spiffe_id(text):
+def test_invalid_spiffe_ids_are_rejected(text):
     with pytest.raises(InvalidIdentity):
         parse_spiffe_id(text)
 
 
 @given(st.text(max_size=40) | st.text(alphabet="spif:/.ta%#?@", max_size=30).map("spiffe://".__add__))
-def test_any_text_is_refused_or_comes_back_as_it_was(text):
+def test_any_text_is_rejected_or_round_trips(text):
     try:
         identity = parse_spiffe_id(text)
     except InvalidIdentity:

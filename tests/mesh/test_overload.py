@@ -108,7 +108,7 @@ def test_a_read_that_has_become_cheap_is_refunded_and_free_again():
     assert budgets.admit(OTHER) is FREE
 
 
-def test_a_caller_that_waits_as_told_is_admitted():
+def test_a_caller_that_honours_retry_after_is_admitted():
     budgets = overloaded()
     run(budgets, {}, budgets.admit(POLLER).retry_after_s + WINDOW_S, other_work=1.0)
     assert budgets.is_contended

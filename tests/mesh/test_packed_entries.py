@@ -15,7 +15,7 @@ from mesh.wire import WIRE_BYTES_MAX
 MANY = tuple(ConfigEntry("service-defaults", f"web-{number}", {"Protocol": "http"}) for number in range(10_000))
 
 
-def test_many_entries_become_small_and_few_stay_as_older_servers_know_them():
+def test_many_entries_are_compressed_and_few_keep_the_older_format():
     few, many = EntriesApply(MANY[:10], at_s=1.0), packed(EntriesApply(MANY, (("mesh", "mesh"),), 1.0))
     assert packed(few) == few
     assert len(many.packed) < 100_000
@@ -25,7 +25,7 @@ def test_many_entries_become_small_and_few_stay_as_older_servers_know_them():
     assert knows(level_of(many), "EntriesApply.packed")
 
 
-def test_the_state_takes_them_as_if_they_were_not_packed():
+def test_packed_entries_apply_like_unpacked_ones():
     stores = []
     for command in (EntriesApply(MANY), packed(EntriesApply(MANY))):
         store, changed = Store(), set()
@@ -37,6 +37,6 @@ def test_the_state_takes_them_as_if_they_were_not_packed():
 @pytest.mark.parametrize(
     "data", [b"x", zlib.compress(b"x"), zlib.compress(b"")[:-1], zlib.compress(bytes(WIRE_BYTES_MAX + 1))]
 )
-def test_what_is_damaged_is_refused(data):
+def test_damaged_packed_entries_are_rejected(data):
     with pytest.raises(ProtocolError):
         written_by(EntriesApply(packed=data))

@@ -15,7 +15,7 @@ def redirection(**fields) -> Redirection:
     )
 
 
-def test_a_script_replaces_the_sidecar_s_own_table_in_one_transaction() -> None:
+def test_a_script_replaces_the_sidecars_own_table_in_one_transaction() -> None:
     wanted = redirection(
         excluded_ports=frozenset({5432, 22}),
         excluded_networks=frozenset(map(IPv4Network, ("192.168.0.0/16", "10.1.0.0/16", "10.0.0.0/8"))),
@@ -57,7 +57,7 @@ def test_a_direction_that_is_off_has_no_chain() -> None:
 
 
 @given(st.text(min_size=1, max_size=20))
-def test_an_id_is_nothing_but_the_name_of_its_table(proxy_id: str) -> None:
+def test_an_id_is_used_only_as_the_name_of_its_table(proxy_id: str) -> None:
     name = table_name(proxy_id)
     assert re.fullmatch(r"mesh-redirect-[A-Za-z0-9._-]+", name)
     assert proxy_id_of(name) == proxy_id  # so no two share a table
@@ -68,7 +68,7 @@ def test_an_id_is_nothing_but_the_name_of_its_table(proxy_id: str) -> None:
 @pytest.mark.parametrize(
     "table", ["filter", "mesh-redirected", "mesh-redirect-", "mesh-redirect-_ff", "mesh-redirect-_2d"]
 )
-def test_other_people_s_tables_are_nobody_s(table: str) -> None:
+def test_foreign_tables_belong_to_no_sidecar(table: str) -> None:
     assert proxy_id_of(table) is None
 
 
@@ -86,7 +86,7 @@ def test_other_people_s_tables_are_nobody_s(table: str) -> None:
         ({"service_port": 8080}, "inbound port, or neither"),
     ],
 )
-def test_what_cannot_be_redirected_is_refused(fields: dict[str, object], problem: str) -> None:
+def test_an_invalid_redirection_is_rejected(fields: dict[str, object], problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):
         redirection(**fields)
 
@@ -96,7 +96,7 @@ def of_users(proxy_id: str, *only: int, **fields) -> Redirection:
     return redirection(proxy_id=proxy_id, **users, **fields)
 
 
-def test_sidecars_compete_for_the_same_users_and_the_same_port() -> None:
+def test_sidecars_conflict_on_the_same_users_and_the_same_port() -> None:
     assert of_users("a").competes_with(of_users("b"))
     assert of_users("a", 1, 2).competes_with(of_users("b", 2, 3))
     callers = {"service_port": 8080, "inbound_port": 21000}
@@ -111,6 +111,6 @@ def test_sidecars_with_users_of_their_own_live_side_by_side() -> None:
 
 
 @pytest.mark.parametrize("listing", [b"", b"[]", b'{"nftables": [{"set": {"name": "only_users", "elem": [1]}}]}'])
-def test_a_table_that_somebody_changed_is_not_taken_for_ours(listing: bytes) -> None:
+def test_a_modified_table_is_not_recognized_as_valid(listing: bytes) -> None:
     with pytest.raises(ConfigError, match="changed by hand"):
         redirection_of("web", listing)

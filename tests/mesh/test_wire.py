@@ -15,12 +15,12 @@ REGISTER = Register(Node("n1", "10.0.0.1", meta={"a": "b"}), Service("web", "w")
 
 
 @pytest.mark.parametrize("command", [REGISTER, KvSet("a", b"\x00\xff", 2**64 - 1, 7)])
-def test_commands_come_back_as_they_were(command):
+def test_commands_round_trip(command):
     assert COMMAND_CODEC.decode(COMMAND_CODEC.encode(command)) == command
     assert COMMAND_CODEC.decode(memoryview(COMMAND_CODEC.encode(command))) == command
 
 
-def test_results_come_back_as_they_were():
+def test_results_round_trip():
     for result in (Applied(7, ok=False), Rejected(8, "no")):
         assert RESULT_CODEC.decode(RESULT_CODEC.encode(result)) == result
 
@@ -62,7 +62,7 @@ def test_mutated_commands_decode_or_are_a_protocol_error(data):
         b"\x81\xa1\xff\xc0",  # a key that is not UTF-8
     ],
 )
-def test_hostile_shapes_are_protocol_errors(data):
+def test_malicious_structures_are_protocol_errors(data):
     for codec in (Codec(object), COMMAND_CODEC):
         with pytest.raises(ProtocolError):
             codec.decode(data)
@@ -75,6 +75,6 @@ def test_sizes_are_limited_both_ways():
         encode(bytes(WIRE_BYTES_MAX + 1))
 
 
-def test_unknown_fields_of_newer_agents_are_passed_over():
+def test_unknown_fields_of_newer_agents_are_ignored():
     data = msgspec.msgpack.encode({"type": "KvSet", "key": "a", "invented_later": 1})
     assert COMMAND_CODEC.decode(data) == KvSet("a")

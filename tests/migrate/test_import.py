@@ -312,7 +312,7 @@ def test_a_key_whose_name_is_not_utf8_is_not_imported_under_another_name(world):
     assert world.mesh.read("/v1/kv/names/?keys") == ["names/real\ufffd"]
 
 
-def test_a_stopped_import_says_so_and_resumes(world, monkeypatch):
+def test_a_stopped_import_reports_it_and_resumes(world, monkeypatch):
     def interrupt(_kind, result):
         if result.name == "resume/0":
             raise KeyboardInterrupt

@@ -45,7 +45,7 @@ def attempts(shop, name, path="/", **request):
 
 
 @pytest.mark.smoke
-def test_per_route_policy(shop):
+def test_a_per_route_policy_is_enforced(shop):
     migrate(
         shop,
         server("authors", "main", podSelector={"matchLabels": {"app": "authors"}}),
@@ -66,14 +66,14 @@ def test_per_route_policy(shop):
     shop.wait(lambda: {one: ask(shop, "authors", one[2], one[0], method=one[1]).status for one in expected} == expected)
 
 
-def test_dynamic_request_routing(shop):
+def test_dynamic_request_routing_works(shop):
     rules = "[{matches: [{headers: [{name: x-user, value: tester}]}], backendRefs: [{name: next, port: 80}]}, {}]"
     migrate(shop, route("front", rules, "Service front"), service("front", {ACCRUAL: "consecutive"}))
     shop.wait(lambda: ask(shop, "front", headers={"x-user": "tester"}).app == "next")
     assert ask(shop, "front").app == "front"
 
 
-def test_retries_from_the_annotations_of_a_service(shop):
+def test_the_annotations_of_a_service_enable_retries(shop):
     migrate(shop, service("retried", {"retry.linkerd.io/http": "gateway-error", "retry.linkerd.io/limit": "2"}))
     shop.apps["retried"].status = 503
     shop.wait(lambda: attempts(shop, "retried") == 3)

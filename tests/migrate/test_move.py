@@ -316,7 +316,7 @@ def test_hosts_move_and_move_back_without_a_failed_call(move):
     print(f"{sum(map(len, load.responses))} calls")
 
 
-def test_each_mirror_asks_once_for_a_kind_that_consul_lacks(moved):
+def test_each_mirror_requests_a_kind_that_consul_lacks_only_once(moved):
     def rejections() -> int:
         return moved.consul.log.read_text().count("invalid config entry kind")
 

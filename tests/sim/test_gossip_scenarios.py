@@ -21,7 +21,7 @@ SMALL = {
 
 
 @pytest.mark.parametrize("number", SMALL)
-def test_scenario_meets_its_marks(number):
+def test_each_scenario_meets_its_thresholds(number):
     (scenario,) = (scenario for scenario in SCENARIOS if scenario.number == number)
     runs = [SMALL[number](0)]
     for mark in scenario.marks:
@@ -29,7 +29,7 @@ def test_scenario_meets_its_marks(number):
         assert mark.passes(value), f"{mark.title}: {value}, mark {mark.limit}"
 
 
-def test_blocked_members_bring_down_others_without_lifeguard_and_nobody_with_it():
+def test_blocked_members_cause_false_failures_only_without_lifeguard():
     anomaly = (4, 16.384, 0.064)
     without = scenarios.blocked(0, SWIM, *anomaly, nodes=16, seconds=16)["wrong_at_healthy"]
     with_it = scenarios.blocked(0, LAN, *anomaly, nodes=16, seconds=16)["wrong_at_healthy"]

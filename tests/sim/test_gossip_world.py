@@ -28,7 +28,7 @@ def pool(count: int, *, seed: int, **options) -> CheckedWorld:
 
 
 @pytest.mark.parametrize(("count", "seed"), [(30, 1), slow(30, 2), slow(64, 0)])
-def test_nodes_that_join_one_seed_at_once_all_see_all(count, seed):
+def test_nodes_that_join_one_seed_concurrently_all_see_each_other(count, seed):
     world = CheckedWorld(seed=seed)
     world.start_pool(count)
     took = world.run_till(lambda: world.all_see(names(world), "alive", observers=names(world)), limit_s=15)
@@ -36,7 +36,7 @@ def test_nodes_that_join_one_seed_at_once_all_see_all(count, seed):
     assert world.deaths() == []
 
 
-def test_steady_pool_suspects_nobody_and_sends_little():
+def test_a_steady_pool_has_no_suspects_and_sends_little():
     world = pool(32, seed=3)
     world.run_for(5)
     before = [(host.datagrams, host.datagram_bytes) for host in world.hosts.values()]
@@ -70,7 +70,7 @@ def test_crash_is_seen_by_all_within_the_bound(seed):
 
 
 @pytest.mark.parametrize("seed", [11, slow(12)])
-def test_ten_percent_loss_kills_nobody(seed):
+def test_ten_percent_loss_fails_no_member(seed):
     world = pool(32, seed=seed, loss=0.1)
     world.run_for(60)
     assert world.deaths() == []
@@ -83,7 +83,7 @@ def test_duplicated_delayed_and_reordered_packets_change_nothing():
     assert world.all_see(names(world), "alive", observers=names(world))
 
 
-def test_sudden_twenty_percent_loss_with_recovery_kills_nobody_for_good():
+def test_sudden_twenty_percent_loss_fails_no_member_permanently():
     world = pool(16, seed=14, loss=0.2)
     world.run_for(60)
     world.network.loss = 0.0
@@ -139,7 +139,7 @@ def test_partition_heals_without_an_operator(seed):
     world.run_till(lambda: world.all_see(names(world), "alive", observers=names(world)), limit_s=90)
 
 
-def test_graceful_leave_is_left_not_failed():
+def test_a_graceful_leave_is_reported_as_left_and_not_failed():
     world = pool(16, seed=22)
     others = [name for name in names(world) if name != "n4"]
     world.leave("n4")
@@ -152,7 +152,7 @@ def test_graceful_leave_is_left_not_failed():
     assert [event.member.name for event in seen] == ["n4"]
 
 
-def test_lonely_node_leaves_at_once():
+def test_a_lone_node_leaves_immediately():
     world = CheckedWorld(seed=23)
     world.start("n0")
     world.leave("n0")
@@ -191,7 +191,7 @@ def test_full_restart_with_lower_incarnations_converges():
     world.run_till(lambda: world.all_see(names(world), "alive", observers=names(world)), limit_s=60)
 
 
-def test_the_same_node_has_its_name_at_another_address_within_seconds():
+def test_the_same_node_keeps_its_name_at_another_address_within_seconds():
     for seed in range(5):
         world = pool(4, seed=40 + seed)
         world.tell("n2", lambda node, now: node.set_tags({"id": "u2"}, now))
@@ -220,7 +220,7 @@ def test_restart_at_another_address_takes_its_name_back_after_the_reclaim_time()
     assert {host.node._membership.records["n6"].host for host in world.hosts.values()} == {"10.9.9.9"}
 
 
-def test_second_node_of_the_same_name_is_refused_and_reported():
+def test_second_node_of_the_same_name_is_rejected_and_reported():
     world = pool(4, seed=27)
     before = world.hosts["n2"]
     world.hosts["twin"] = world.hosts.pop("n2")
@@ -272,7 +272,7 @@ def test_failed_members_are_reaped_after_their_time():
     assert "n4" not in world.hosts["n0"].node._membership.records
 
 
-def test_short_lived_members_are_forgotten_as_they_asked_and_stay_so_beside_members_that_remember_them():
+def test_short_lived_members_are_reaped_on_their_own_timeout_and_stay_reaped():
     world = pool(6, seed=33)
     heeding, old = ["n0", "n1", "n2"], ["n3"]
     for name in heeding:

@@ -18,6 +18,6 @@ FAST_SEEDS = 20
         for first in range(0, SEEDS, SEEDS_PER_TEST)
     ],
 )
-def test_nothing_acknowledged_is_lost_and_the_cluster_recovers(first: int) -> None:
+def test_no_acknowledged_write_is_lost_and_the_cluster_recovers(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
         simulate(seed)

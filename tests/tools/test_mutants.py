@@ -3,7 +3,7 @@
 from tests.tools.mutants import ROOT, mutants
 
 
-def test_every_mutant_changes_what_is_there_and_names_a_test_that_exists():
+def test_every_mutant_matches_the_source_and_names_an_existing_test():
     for mutant in mutants():
         assert mutant.source() != (ROOT / mutant.file).read_text()
         path, _, name = mutant.test.partition("::")

@@ -5,7 +5,7 @@ from agent.config.acl import AclTokens
 from mesh.errors import ConfigError
 
 
-def test_tokens_that_were_set_are_there_after_a_restart_where_they_are_kept(tmp_path):
+def test_persisted_tokens_survive_a_restart(tmp_path):
     configured = AclTokens(default="d", agent="a")
     for is_kept, after in ((False, "a"), (True, "new")):
         tokens = OwnTokens(configured, data_dir=str(tmp_path), is_kept=is_kept)
@@ -18,7 +18,7 @@ def test_tokens_that_were_set_are_there_after_a_restart_where_they_are_kept(tmp_
         OwnTokens(configured, data_dir=str(tmp_path), is_kept=True)
 
 
-def test_a_reload_takes_over_what_is_new_in_the_configuration():
+def test_a_reload_applies_changed_tokens_from_the_configuration():
     tokens = OwnTokens(AclTokens(default="d", dns="n"), data_dir="", is_kept=False)
     tokens.set("default", "set")
     tokens.reload(AclTokens(default="d", dns="m"))
@@ -32,7 +32,7 @@ class Closed:
         return None
 
 
-def test_the_recovery_token_works_without_servers_and_for_this_agent_alone():
+def test_the_recovery_token_works_without_servers_and_only_for_this_agent():
     tokens = OwnTokens(AclTokens(agent_recovery="r"), data_dir="", is_kept=False)
     resolver = WithRecovery(Closed(), tokens, "n1")
     assert resolver.known("r").allows("agent", "write", "n1")

@@ -41,7 +41,7 @@ async def is_known(agent: Running, secret: str) -> bool:
         return False
 
 
-async def test_every_agent_knows_a_new_token_at_once_and_a_revoked_one_no_longer():
+async def test_every_agent_accepts_a_new_token_and_denies_a_revoked_one_immediately():
     async with three_servers() as cluster:
         clients = [await cluster.start_client(name) for name in ("c1", "c2")]
         assert await rights(clients[0], "nobody") is ALL_RIGHTS
@@ -71,7 +71,7 @@ async def test_every_agent_knows_a_new_token_at_once_and_a_revoked_one_no_longer
                     await trio.sleep(0.01)
 
 
-async def test_a_token_ends_in_time_and_the_leader_removes_it():
+async def test_a_token_expires_and_the_leader_removes_it():
     async with three_servers() as cluster:
         leader = await deny(cluster)
         with pytest.raises(UnknownToken, match="must be bootstrapped"):
@@ -88,7 +88,7 @@ async def test_a_token_ends_in_time_and_the_leader_removes_it():
 
 
 @pytest.mark.parametrize("caller", [Caller("client", "c1", "dc1"), UNKNOWN])
-async def test_an_agent_gets_no_tokens_of_a_cluster_that_only_warns(caller):
+async def test_an_agent_gets_no_tokens_from_a_cluster_in_warn_mode(caller):
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await cluster.wait_for_leader()
@@ -151,7 +151,7 @@ async def wait(event: object = None) -> None:
 
 
 @pytest.mark.parametrize(("down_policy", "goes_on"), [("extend-cache", True), ("allow", True), ("deny", False)])
-async def test_without_servers_known_tokens_go_on_and_unknown_ones_do_not(
+async def test_without_servers_cached_tokens_work_and_unknown_ones_do_not(
     autojump_clock, nursery, tmp_path, down_policy, goes_on
 ):
     servers = Servers("deny")
@@ -177,7 +177,7 @@ async def test_without_servers_known_tokens_go_on_and_unknown_ones_do_not(
     assert restarted.known("s") is None
 
 
-async def test_a_crowd_with_one_new_token_asks_once(autojump_clock, nursery):
+async def test_concurrent_callers_with_one_new_token_cause_one_lookup(autojump_clock, nursery):
     servers = Servers("deny")
     resolver = ClientResolver(servers, random.Random(1), data_dir="", down_policy="extend-cache")
     await nursery.start(resolver.run)
@@ -193,7 +193,7 @@ async def test_a_crowd_with_one_new_token_asks_once(autojump_clock, nursery):
     assert servers.asked == ["anonymous", "s", "anonymous", "s"]
 
 
-async def test_callers_of_a_new_host_wait_until_it_has_heard_whether_to_judge_them(autojump_clock, nursery, tmp_path):
+async def test_requests_to_a_new_host_wait_until_it_knows_the_acl_mode(autojump_clock, nursery, tmp_path):
     servers = Servers("deny")
     servers.is_away = True
     resolver = ClientResolver(servers, random.Random(1), data_dir=str(tmp_path), down_policy="extend-cache")
@@ -206,7 +206,9 @@ async def test_callers_of_a_new_host_wait_until_it_has_heard_whether_to_judge_th
     assert not (await judge.rights(Principal(""))).allows("key", "read", "a")
 
 
-async def test_a_host_that_was_off_as_tokens_began_to_count_hears_of_it_first(autojump_clock, nursery, tmp_path):
+async def test_a_host_that_was_down_when_acls_were_enabled_learns_the_mode_before_serving(
+    autojump_clock, nursery, tmp_path
+):
     (tmp_path / "acl-mode.json").write_text('{"Mode": "off"}')
     for is_away in (False, True):
         servers = Servers("deny")
@@ -219,7 +221,7 @@ async def test_a_host_that_was_off_as_tokens_began_to_count_hears_of_it_first(au
         (tmp_path / "acl-mode.json").write_text('{"Mode": "off"}')
 
 
-async def test_where_there_is_no_server_nobody_is_judged(autojump_clock, nursery):
+async def test_no_request_is_authorized_against_acls_when_there_is_no_server(autojump_clock, nursery):
     servers = Servers("deny")
     servers.is_away, servers.may_judge = True, False
     resolver = ClientResolver(servers, random.Random(1), data_dir="", down_policy="extend-cache")
@@ -230,13 +232,13 @@ async def test_where_there_is_no_server_nobody_is_judged(autojump_clock, nursery
     assert resolver.mode == "deny"
 
 
-async def test_before_a_cluster_has_begun_no_token_is_called_unknown():
+async def test_no_token_is_reported_as_unknown_before_the_cluster_is_bootstrapped():
     first = AclMode("deny", "deny")
     resolver = ServerResolver(Store(), "dc1", ClusterTime(lambda: 0.0), None, first=first)
     with pytest.raises(NoLeader):
         await resolver.answer(ResolveTokenCall("root"))
 
 
-def test_a_damaged_mode_is_the_strictest(tmp_path):
+def test_a_damaged_mode_file_means_the_strictest_mode(tmp_path):
     (tmp_path / "acl-mode.json").write_bytes(b"\0")
     assert ClientResolver(None, random.Random(1), data_dir=str(tmp_path), down_policy="deny").mode == "deny"

@@ -41,7 +41,7 @@ async def made(ask: Ask, kind: str, **body: object) -> dict:
     return answer.json()
 
 
-async def test_the_first_token_is_made_once_and_may_do_everything(api):
+async def test_the_bootstrap_token_is_created_once_and_has_every_permission(api):
     assert (await api.put("/v1/acl/bootstrap")).status_code == 401
     await api.put("/v1/acl/mode", {"Mode": "deny"})
     first = (await api.put("/v1/acl/bootstrap")).json()
@@ -52,7 +52,7 @@ async def test_the_first_token_is_made_once_and_may_do_everything(api):
     assert again.text.startswith("Permission denied: ACL bootstrap no longer allowed (reset index: 11)")
 
 
-async def test_a_policy_as_it_is_made_shown_changed_and_deleted(ask):
+async def test_a_policy_is_created_read_updated_and_deleted(ask):
     policy = await made(ask, "policy", Name="p", Description="d", Rules=READ_A)
     assert len(policy.pop("Hash")) == 44
     assert policy == {
@@ -70,7 +70,7 @@ async def test_a_policy_as_it_is_made_shown_changed_and_deleted(ask):
     assert (await ask("GET", f"/v1/acl/policy/{policy['ID']}")).status_code == 404
 
 
-async def test_a_token_links_to_what_there_is_and_shows_its_name(ask):
+async def test_a_token_links_to_existing_objects_and_shows_their_names(ask):
     policy = await made(ask, "policy", Name="p", Rules=READ_A)
     role = await made(
         ask, "role", Name="r", Policies=[{"ID": policy["ID"]}], NodeIdentities=[{"NodeName": "n1", "Datacenter": "dc1"}]
@@ -101,7 +101,7 @@ async def test_a_token_links_to_what_there_is_and_shows_its_name(ask):
     assert len((await ask("GET", "/v1/acl/tokens?servicename=web")).json()) == 2
 
 
-async def test_a_token_s_end_is_given_as_a_time_or_a_duration(ask):
+async def test_a_tokens_expiration_is_a_time_or_a_duration(ask):
     token = await made(ask, "token", ExpirationTTL="2h")
     assert token["ExpirationTime"] > token["CreateTime"]
     assert (await made(ask, f"token/{token['AccessorID']}", **token))["ExpirationTime"] == token["ExpirationTime"]
@@ -157,14 +157,14 @@ async def test_a_token_s_end_is_given_as_a_time_or_a_duration(ask):
         ("PUT", "mode", {"Mode": "on"}, 400, "Request decode failed: Mode: "),
     ],
 )  # fmt: skip
-async def test_what_is_refused_says_why(api, ask, method, path, body, status, text):
+async def test_a_rejected_request_states_the_reason(api, ask, method, path, body, status, text):
     for row in (*builtin.BUILTIN_POLICIES.values(), builtin.ANONYMOUS):  # as a leader writes them
         await api.backend.apply(AclSet(row))
     answer = await ask(method, f"/v1/acl/{path}", body)
     assert (answer.status_code, answer.text[: len(text)]) == (status, text)
 
 
-async def test_nobody_writes_without_the_right(ask):
+async def test_writes_need_permission(ask):
     policy = await made(ask, "policy", Name="reader", Rules='acl = "read"')
     reader = (await made(ask, "token", Policies=[{"ID": policy["ID"]}]))["SecretID"]
     assert (await ask("GET", "/v1/acl/templated-policies", token=reader)).status_code == 200
@@ -179,7 +179,7 @@ async def test_nobody_writes_without_the_right(ask):
     assert refused.text == "Deletion of the request's authorization token is not permitted"
 
 
-async def test_methods_and_their_rules(ask):
+async def test_auth_methods_and_binding_rules_can_be_managed(ask):
     config = {"Host": "https://k8s", "CACert": Authority().root.root_cert_pem, "ServiceAccountJWT": "y"}
     method = await made(ask, "auth-method", Name="k8s", Type="kubernetes", MaxTokenTTL="2h", Config=config)
     assert (method["MaxTokenTTL"], method["Config"]) == ("2h0m0s", config)
@@ -230,7 +230,7 @@ async def test_setting_a_recovery_token_requires_acl_write(ask, name):
     assert (await ask("PUT", path, {"Token": ""}, token=limited)).status_code == 200
 
 
-async def test_the_agent_s_own_tokens_and_questions_about_rights(ask):
+async def test_the_agents_tokens_can_be_set_and_permissions_can_be_queried(ask):
     assert (await ask("PUT", "/v1/agent/token/default", {"Token": "x"})).status_code == 200
     assert (await ask("PUT", "/v1/agent/token/acl_agent_master_token", {"Token": "x"})).status_code == 200
     assert (await ask("PUT", "/v1/agent/token/nope", {"Token": "x"})).text.startswith('Token "nope" is unknown')
@@ -242,7 +242,7 @@ async def test_the_agent_s_own_tokens_and_questions_about_rights(ask):
     assert (await ask("GET", "/v1/acl/replication", token="")).json()["Enabled"] is False
 
 
-async def test_what_is_read_says_how_fresh_it_is(ask):
+async def test_reads_report_how_fresh_they_are(ask):
     policy = await made(ask, "policy", Name="p", Rules=READ_A)
     for path in ("policies", f"policy/{policy['ID']}", "roles", "tokens", "token/self", "auth-methods"):
         answer = await ask("GET", f"/v1/acl/{path}")

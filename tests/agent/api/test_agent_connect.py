@@ -8,7 +8,7 @@ from mesh.model.intention import Intention
 from tests.agent.api.own_agent import Agent
 
 
-async def test_roots_and_a_leaf_that_belongs_to_them(agent: Agent) -> None:
+async def test_a_leaf_belongs_to_the_listed_roots(agent: Agent) -> None:
     roots = (await agent.get("/v1/agent/connect/ca/roots")).json()
     assert roots["TrustDomain"].endswith(".consul")
     assert "PrivateKey" not in str(sorted(roots["Roots"][0])).replace("PrivateKeyType", "").replace(
@@ -58,7 +58,7 @@ async def test_authorize_follows_intentions_and_trust_domain(agent: Agent) -> No
         assert text in answer.text
 
 
-async def test_authorize_refuses_nothing_in_audit_mode(agent: Agent) -> None:
+async def test_authorize_denies_nothing_in_audit_mode(agent: Agent) -> None:
     """Applications that ask here enforce the answer themselves."""
     domain = (await agent.get("/v1/agent/connect/ca/roots")).json()["TrustDomain"]
     body = {"Target": "db", "ClientCertURI": f"spiffe://{domain}/ns/default/dc/dc1/svc/web"}

@@ -24,7 +24,7 @@ async def test_heartbeats_set_status_and_output_and_load_balancers_read_codes(ag
     assert seen == [("passing", "fine", 200), ("warning", "", 429), ("critical", "down", 503), ("passing", "told", 200)]
 
 
-async def test_replacing_checks_takes_the_word_true_or_none(agent: Agent) -> None:
+async def test_the_replace_checks_parameter_takes_true_or_no_value(agent: Agent) -> None:
     path, checks = "/v1/agent/service/register", [{"CheckID": "a", "TTL": "1m"}, {"CheckID": "b", "TTL": "1m"}]
     for given, left in (("=1", "ab"), ("=false", "ab"), ("=true", "a"), ("", "a")):
         await agent.put(path, {"Name": "web", "Checks": checks})
@@ -32,7 +32,7 @@ async def test_replacing_checks_takes_the_word_true_or_none(agent: Agent) -> Non
         assert "".join(sorted((await agent.get("/v1/agent/checks")).json())) == left
 
 
-async def test_heartbeats_of_a_check_that_is_no_ttl_check_fail(agent: Agent) -> None:
+async def test_a_heartbeat_for_a_check_without_a_ttl_fails(agent: Agent) -> None:
     await agent.put("/v1/agent/check/register", {"Name": "tcp", "TCP": "127.0.0.1:1", "Interval": "60s"})
     answer = await agent.put("/v1/agent/check/pass/tcp")
     assert (answer.status_code, answer.text) == (500, 'CheckID "tcp" does not have associated TTL')
@@ -94,7 +94,9 @@ async def test_maintenance_is_a_critical_check_until_it_ends(agent: Agent) -> No
         ("/v1/agent/service/maintenance/nope?enable=true", 404, 'Unknown service ID "nope". Ensure that'),
     ],
 )
-async def test_maintenance_says_what_it_needs(agent: Agent, path: str, status: int, beginning: str) -> None:
+async def test_an_invalid_maintenance_request_names_what_is_missing(
+    agent: Agent, path: str, status: int, beginning: str
+) -> None:
     answer = await agent.put(path)
     assert answer.status_code == status
     assert answer.text.startswith(beginning)

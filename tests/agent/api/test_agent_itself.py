@@ -13,7 +13,7 @@ from tests.agent.api.own_agent import NODE_ID, Agent, gossip_driver
 from tests.support.host.deadlines import DEADLINE_S
 
 
-async def test_self_says_who_the_agent_is_and_hides_its_key(agent: Agent) -> None:
+async def test_self_describes_the_agent_and_hides_its_key(agent: Agent) -> None:
     answer = await agent.get("/v1/agent/self")
     told = answer.json()
     assert told["Config"]["NodeName"] == "node-1"
@@ -43,7 +43,7 @@ async def test_version_and_host_have_their_fields(agent: Agent) -> None:
     assert host["Errors"] is None
 
 
-async def test_join_members_and_force_leave(agent: Agent, nursery: trio.Nursery) -> None:
+async def test_join_members_and_force_leave_work_together(agent: Agent, nursery: trio.Nursery) -> None:
     other = gossip_driver("node-2")
     await nursery.start(other.run)
     host, port = other.address
@@ -61,13 +61,13 @@ async def test_join_members_and_force_leave(agent: Agent, nursery: trio.Nursery)
     assert (missing.status_code, missing.text) == (500, "agent: No node found with name 'nobody'")
 
 
-async def test_joining_nobody_is_a_500_that_names_the_address(agent: Agent) -> None:
+async def test_a_failed_join_is_a_500_that_names_the_address(agent: Agent) -> None:
     answer = await agent.put("/v1/agent/join/127.0.0.1:1")
     assert answer.status_code == 500
     assert "127.0.0.1:1" in answer.text
 
 
-async def test_a_client_agent_has_no_wan_pool_and_says_so(agent: Agent) -> None:
+async def test_a_client_agent_reports_that_it_has_no_wan_pool(agent: Agent) -> None:
     assert (await agent.get("/v1/agent/members", wan="1")).json() == []
     for path in ("join", "force-leave"):
         answer = await agent.put(f"/v1/agent/{path}/a?wan=1")
@@ -75,13 +75,13 @@ async def test_a_client_agent_has_no_wan_pool_and_says_so(agent: Agent) -> None:
         assert answer.text.startswith("Must be a server to")
 
 
-async def test_leave_is_answered_once_the_agent_has_left(agent: Agent) -> None:
+async def test_leave_responds_after_the_agent_has_left(agent: Agent) -> None:
     answer = await agent.put("/v1/agent/leave")
     assert (answer.status_code, answer.content, agent.left) == (200, b"", ["left"])
     assert (await agent.get("/v1/agent/leave")).status_code == 405
 
 
-async def test_prometheus_form_is_empty_while_retention_is_off(agent: Agent) -> None:
+async def test_the_prometheus_format_is_empty_while_retention_is_off(agent: Agent) -> None:
     agent.metrics.count("consul.api.test")
     told = (await agent.get("/v1/agent/metrics")).json()
     assert set(told) == {"Timestamp", "Gauges", "Points", "Counters", "Samples"}
@@ -95,7 +95,7 @@ class TestWithRetention:
     def config(self) -> AgentConfig:
         return AgentConfig(node_name="node-1", telemetry=Telemetry(prometheus_retention_time_s=60.0))
 
-    async def test_prometheus_form_is_text(self, agent: Agent) -> None:
+    async def test_the_prometheus_format_is_text(self, agent: Agent) -> None:
         agent.metrics.count("consul.api.test")
         answer = await agent.get("/v1/agent/metrics", format="prometheus")
         assert answer.status_code == 200
@@ -119,7 +119,7 @@ async def streamed(agent: Agent, target: str, wanted: bytes, begun: Callable[[],
         return data
 
 
-async def test_the_log_is_followed_from_the_level_asked_for(agent: Agent) -> None:
+async def test_the_log_is_streamed_from_the_requested_level(agent: Agent) -> None:
     def speak() -> None:
         logging.getLogger("mesh.part").debug("one\ntwo")
 

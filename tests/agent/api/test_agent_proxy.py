@@ -129,7 +129,7 @@ def served():
     assert not thread.is_alive()
 
 
-def test_the_configuration_is_that_of_all_workers_with_what_is_not_served(served):
+def test_the_configuration_covers_all_workers_and_lists_what_is_not_served(served):
     served.problems.append(Problem("web-sidecar-proxy", "web", "its port is taken"))
     answer = httpx.get(f"{served.url}/v1/agent/proxy/config?service=web").json()
     assert answer["Problems"] == [{"ProxyId": "web-sidecar-proxy", "Service": "web", "Reason": "its port is taken"}]
@@ -173,12 +173,12 @@ def test_a_client_that_leaves_ends_its_tap(served):
         ("dc=other", 500, "No path to datacenter"),
     ],
 )
-def test_a_tap_that_makes_no_sense_is_refused_before_it_begins(served, query, status, text):
+def test_an_invalid_tap_is_rejected_before_it_begins(served, query, status, text):
     answer = httpx.get(f"{served.url}/v1/agent/proxy/tap?{query}")
     assert (answer.status_code, text in answer.text) == (status, True)
 
 
-def test_a_worker_that_refuses_is_heard_before_and_during_the_answer(served):
+def test_a_workers_rejection_is_reported_before_and_during_the_response(served):
     served.views.batches = [Refused("8 taps are active")]
     assert "8 taps are active" in httpx.get(f"{served.url}/v1/agent/proxy/tap").text
     served.views.batches = [((), 0), Refused("gone")]
@@ -191,20 +191,20 @@ def test_a_tap_outlives_the_only_worker(served):
     assert [json.loads(line).get("Path") for line in answer.text.splitlines()] == ["/a", None, "/b"]
 
 
-def test_a_tap_of_a_service_without_a_sidecar_is_refused(served):
+def test_a_tap_of_a_service_without_a_sidecar_is_rejected(served):
     answer = httpx.get(f"{served.url}/v1/agent/proxy/tap?service=nobody")
     assert (answer.status_code, answer.text) == (404, "This agent serves no sidecar for the service 'nobody'")
     served.views.batches = [((), 0), ((record(),), 0)]
     assert httpx.get(f"{served.url}/v1/agent/proxy/tap?service=web&max=1").status_code == 200
 
 
-def test_an_answer_that_breaks_off_is_not_taken_for_a_whole_one(served):
+def test_a_truncated_response_is_not_taken_for_a_complete_one(served):
     with pytest.raises(httpx.RemoteProtocolError):
         httpx.get(f"{served.url}/v1/test/bad")
     assert httpx.head(f"{served.url}/v1/test/bad").status_code == 200
 
 
-def test_the_tap_command_prints_a_line_a_request(served):
+def test_the_tap_command_prints_one_line_per_request(served):
     hostile = record(path="/\x1b[2J", request_headers=(("a", "b"),), response_headers=(("c", "d"),), flags="UF")
     served.views.batches = [((), 0), ((record(), hostile), 1)]
     result = served.run("tap", "-max=2")
@@ -240,7 +240,7 @@ def run_config(served, *arguments):
         ("certs", ["leaf", "spiffe://x/web", "01:02", " d)"]),
     ],
 )
-def test_workers_are_shown_as_one(served, section, cells):
+def test_the_reports_of_several_workers_are_merged(served, section, cells):
     served.views.workers = (worker(1), worker(2, requests=2, state="ejected"))
     lines = run_config(served, section).stdout.splitlines()
     assert len(lines) == 2
@@ -248,13 +248,13 @@ def test_workers_are_shown_as_one(served, section, cells):
         assert cell in lines[1]
 
 
-def test_why_nothing_is_served_is_shown_without_a_worker(served):
+def test_the_reason_for_serving_nothing_is_shown_without_a_worker(served):
     served.views.workers = Unreachable("No proxy worker is running")
     served.problems.append(Problem("web-sidecar-proxy", "web", "no good"))
     assert "web-sidecar-proxy: no good" in run_config(served, "listeners").stderr
 
 
-def test_a_refusal_is_shown_with_its_reason(served):
+def test_a_rejected_configuration_is_shown_with_its_reason(served):
     served.views.workers = (worker(1, refused=Refusal(6, "port taken", 1000.0)),)
     served.problems.append(Problem("web-sidecar-proxy", "web", "no good"))
     result = run_config(served, "listeners", "-service", "web")

@@ -14,7 +14,7 @@ from tests.agent.api.own_agent import WEB, Agent
 from tests.support.host.deadlines import DEADLINE_S
 
 
-async def test_registering_answers_an_empty_200_and_the_service_is_listed_exactly(agent: Agent) -> None:
+async def test_registering_returns_an_empty_200_and_the_service_is_listed_exactly(agent: Agent) -> None:
     answer = await agent.put("/v1/agent/service/register", WEB)
     assert (answer.status_code, answer.content) == (200, b"")
     assert (await agent.get("/v1/agent/services")).json() == {
@@ -108,7 +108,7 @@ async def test_bad_requests_are_400_with_consuls_text(agent: Agent, path: str, b
         ),
     ],
 )
-async def test_no_caller_has_a_command_run_that_the_configuration_does_not_allow(
+async def test_script_checks_are_rejected_unless_the_configuration_allows_them(
     agent: Agent, path: str, body: object
 ) -> None:
     answer = await agent.http.put(f"/v1/agent/{path}", json=body)
@@ -198,7 +198,7 @@ async def test_a_proxy_is_shown_with_the_mode_that_takes_effect(agent: Agent) ->
     assert answers[0].json()["Proxy"]["Mode"] == "transparent"
 
 
-async def test_a_waiter_hears_that_its_service_is_gone(agent: Agent) -> None:
+async def test_a_blocking_query_returns_when_its_service_is_deregistered(agent: Agent) -> None:
     await agent.put("/v1/agent/service/register", WEB)
     content = (await agent.get("/v1/agent/service/web-1")).json()["ContentHash"]
     async with waiting(agent, "web-1", content) as answers:
@@ -207,7 +207,7 @@ async def test_a_waiter_hears_that_its_service_is_gone(agent: Agent) -> None:
 
 
 @pytest.mark.interop
-async def test_py_consul_registers_beats_and_deregisters(agent: Agent) -> None:
+async def test_py_consul_registers_sends_heartbeats_and_deregisters(agent: Agent) -> None:
     url = agent.http.base_url
 
     def use() -> None:

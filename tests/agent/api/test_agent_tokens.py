@@ -8,7 +8,7 @@ from agent.http.replies import begin, finish
 from agent.http.request import ApiRequest
 
 
-async def test_a_request_that_arrived_before_acls_were_on_is_not_told_that_it_has_every_permission():
+async def test_a_request_that_arrived_before_acls_were_enabled_does_not_report_every_permission():
     """`mesh secure` asks just after it has set the mode, and creates no management token if the response is yes."""
     mode = "off"
     api = AgentTokensApi(OwnTokens(AclTokens(), data_dir="", is_kept=False), lambda: mode)

@@ -38,7 +38,7 @@ def log_to(path: str, **fields: object) -> AuditLog:
     return AuditLog([LogFile(path=path, **fields)], Judge(One(), Usage()), Runtime())
 
 
-def test_a_line_says_who_did_what_from_where_and_no_secret(tmp_path):
+def test_an_audit_line_has_the_caller_action_and_source_and_no_secret(tmp_path):
     path = tmp_path / "audit.json"
     log = log_to(str(path), mode=0o600)
     log.note(HEAD, "secret", "10.0.0.1", ApiResponse(200))
@@ -60,7 +60,7 @@ def test_a_line_says_who_did_what_from_where_and_no_secret(tmp_path):
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_a_full_disk_is_an_error_of_the_log_and_stops_nobody(caplog):
+def test_a_full_disk_is_logged_as_an_error_and_blocks_no_request(caplog):
     log = log_to("/dev/full")
     with caplog.at_level(logging.ERROR, logger="mesh.log"):
         log.note(HEAD, "", "10.0.0.1", ApiResponse(200))

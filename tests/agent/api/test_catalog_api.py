@@ -162,7 +162,7 @@ async def test_health_reads_carry_node_checks_and_instance_checks(api):
     assert len((await api.get("/v1/health/node/n1")).json()) == 2
 
 
-async def test_tags_node_meta_and_filter_narrow_the_answer(api):
+async def test_tags_node_meta_and_filter_narrow_the_result(api):
     await api.put("/v1/catalog/register", WEB)
     service = "/v1/catalog/service/web"
     for query, count in (
@@ -205,7 +205,7 @@ async def test_tags_node_meta_and_filter_narrow_the_answer(api):
         ("/v1/catalog/nodes", "ModifyIndex == 1", 'Selector "ModifyIndex" is not valid'),
     ],
 )
-async def test_a_bad_filter_is_answered_as_by_consul_whatever_the_rows(api, path, expression, text):
+async def test_a_bad_filter_gets_consuls_response_regardless_of_the_rows(api, path, expression, text):
     await api.put("/v1/catalog/register", WEB)
     bad = await api.get(path, filter=expression)
     assert bad.status_code == 500
@@ -213,7 +213,7 @@ async def test_a_bad_filter_is_answered_as_by_consul_whatever_the_rows(api, path
     assert text in bad.text
 
 
-async def test_sidecars_show_their_proxy_and_answer_for_connect(api):
+async def test_sidecars_show_their_proxy_and_appear_in_connect_queries(api):
     sidecar = {
         "ID": "web-1-sidecar-proxy",
         "Service": "web-sidecar-proxy",
@@ -249,7 +249,7 @@ async def test_sidecars_show_their_proxy_and_answer_for_connect(api):
     assert [row["ServiceID"] for row in (await api.get("/v1/catalog/connect/web")).json()] == ["web-1-sidecar-proxy"]
 
 
-async def test_what_was_read_can_be_registered_again(api):
+async def test_a_catalog_response_can_be_registered_again(api):
     await api.put("/v1/catalog/register", WEB)
     (row,) = (await api.get("/v1/health/service/web")).json()
     node = row["Node"]
@@ -276,7 +276,7 @@ async def test_what_was_read_can_be_registered_again(api):
         (None, (1, 1)),
     ],
 )
-async def test_weights_that_nobody_can_have_are_consuls_default(api, given, weights):
+async def test_invalid_weights_fall_back_to_consuls_default(api, given, weights):
     """Go's clients always send them, as zeroes."""
     service = {"Service": "web", "Weights": given}
     assert (await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": service})).status_code == 200
@@ -297,7 +297,7 @@ async def test_several_ports_and_untyped_upstreams_come_back_as_sent(api):
     assert again.status_code == 200, again.text
 
 
-async def test_beside_older_servers_an_upstream_has_a_type_and_several_ports_are_refused(api, monkeypatch):
+async def test_beside_older_servers_an_upstream_has_a_type_and_several_ports_are_rejected(api, monkeypatch):
     apply = api.backend.apply
 
     async def apply_as_older(command):
@@ -327,12 +327,12 @@ async def test_beside_older_servers_an_upstream_has_a_type_and_several_ports_are
         ({"Port": 3, "Ports": [{"Name": "a", "Port": 1}]}, "Port 3 is not the default one of its Ports, 1"),
     ],
 )
-async def test_ports_that_make_no_sense_are_refused(api, given, text):
+async def test_invalid_ports_are_rejected(api, given, text):
     answer = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": {"Service": "web"} | given})
     assert (answer.status_code, text in answer.text) == (400, True), answer.text
 
 
-async def test_deregister_takes_the_service_the_check_or_the_node(api):
+async def test_deregister_removes_a_service_a_check_or_a_node(api):
     await api.put("/v1/catalog/register", WEB)
     assert (await api.put("/v1/catalog/deregister", {"Node": "n1", "CheckID": "disk"})).text == "true"
     assert [row["CheckID"] for row in (await api.get("/v1/health/node/n1")).json()] == ["web-up"]
@@ -381,26 +381,26 @@ async def test_deregister_takes_the_service_the_check_or_the_node(api):
         ),
     ],
 )
-async def test_malformed_registration_is_refused_with_a_reason(api, body, status, text):
+async def test_malformed_registration_is_rejected_with_a_reason(api, body, status, text):
     response = await api.put("/v1/catalog/register", body)
     assert (response.status_code, response.text[: len(text)]) == (status, text)
     assert api.backend.commands == []
 
 
-async def test_null_and_any_case_read_as_go_reads_them(api):
+async def test_null_values_and_key_case_are_decoded_as_in_go(api):
     body = {"NODE": "n1", "address": "10.0.0.1", "node_meta": {"a": "b"}, "Service": None, "Checks": None}
     assert (await api.put("/v1/catalog/register", body)).text == "true"
     assert (await api.get("/v1/catalog/nodes")).json()[0]["Meta"] == {"a": "b"}
 
 
-async def test_of_two_checks_with_one_id_the_single_one_counts(api):
+async def test_the_single_check_wins_over_a_listed_check_with_the_same_id(api):
     check = {"CheckID": "c", "Name": "listed"}
     body = {"Node": "n1", "Address": "::1", "Check": {"CheckID": "c", "Name": "single"}, "Checks": [check]}
     await api.put("/v1/catalog/register", body)
     assert [row["Name"] for row in (await api.get("/v1/health/node/n1")).json()] == ["single"]
 
 
-async def test_where_a_node_and_a_service_run_and_how_a_check_is_run_is_kept(api):
+async def test_localities_and_check_definitions_are_stored(api):
     check = {"Name": "c", "ServiceID": "web", "Definition": {"TCP": "10.0.0.1:80", "Interval": "5s"}}
     service = {"Service": "web", "Locality": {"Region": "r", "Zone": "z"}}
     body = {"Node": "n1", "Address": "10.0.0.1", "Locality": {"Region": "r"}, "Service": service, "Check": check}

@@ -61,7 +61,7 @@ async def lines(nursery: trio.Nursery, cluster: Cluster, query: str) -> tuple[in
     return answer.status_code, [json.loads(line) for line in answer.text.splitlines()] if answer.is_success else []
 
 
-async def test_requests_of_all_agents_come_in_their_order_and_who_is_missing_is_named(autojump_clock, nursery):
+async def test_requests_of_all_agents_arrive_in_order_and_missing_agents_are_named(autojump_clock, nursery):
     cluster = Cluster(
         seen(),
         seen(Tapped("a", (record("/2", 2.0),), 5), Tapped("b", (record("/1", 1.0),))),
@@ -80,11 +80,11 @@ async def test_requests_of_all_agents_come_in_their_order_and_who_is_missing_is_
     assert asked.wanted.method == "get"
 
 
-async def test_a_tap_that_nobody_serves_is_refused_before_it_begins(autojump_clock, nursery):
+async def test_a_tap_that_no_agent_serves_is_rejected_before_it_begins(autojump_clock, nursery):
     busy = Tapped("a", problem="8 taps are active")
     assert await lines(nursery, Cluster(seen(busy)), "") == (500, [])
 
 
 @pytest.mark.parametrize(("query", "status"), [("status=x", 400), ("direction=up", 400), ("", 500)])
-async def test_what_makes_no_sense_and_a_missing_leader_are_told(autojump_clock, nursery, query, status):
+async def test_an_invalid_tap_and_a_missing_leader_are_reported(autojump_clock, nursery, query, status):
     assert await lines(nursery, Cluster(NoLeader("none")), query) == (status, [])

@@ -21,7 +21,7 @@ spec:
 FORWARD = {"type": "Forward", "targets": [{"target": "web"}]}
 
 
-async def test_put_get_list_delete(api):
+async def test_an_entry_can_be_written_read_listed_and_deleted(api):
     body = {"Kind": "service-defaults", "Name": "web", "Protocol": "http", "Meta": {"a": "b"}, "MeshGateway": {}}
     assert (await api.put("/v1/config", body)).text == "true"
     shown = {
@@ -49,7 +49,7 @@ async def test_put_get_list_delete(api):
     assert (await api.get("/v1/config/service-defaults")).text == "[]"
 
 
-async def test_compare_and_set(api):
+async def test_compare_and_set_needs_the_current_index(api):
     body = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
     assert (await api.put("/v1/config", body, cas=0)).text == "true"
     assert (await api.put("/v1/config", body | {"Protocol": "grpc"}, cas=3)).text == "false"
@@ -71,7 +71,7 @@ async def test_the_names_of_all_entries_are_listed_with_those_of_resources(api):
     assert listed.headers["x-consul-index"] == "12"
 
 
-async def test_documents_are_written_and_deleted_only_if_nobody_has_changed_them(api):
+async def test_resources_are_written_and_deleted_only_if_they_are_unchanged(api):
     at = "/v1/resources/VirtualService/default/orders"
     assert (await api.put("/v1/resources", ORDERS.encode(), cas=0)).json()["Resources"][0]["Change"] == "created"
     index = (await api.get(at)).json()["ModifyIndex"]
@@ -84,7 +84,7 @@ async def test_documents_are_written_and_deleted_only_if_nobody_has_changed_them
     assert (await api.get(at)).status_code == 404
 
 
-async def test_a_compare_and_set_that_fails_says_nothing_about_chains(api):
+async def test_a_failed_compare_and_set_reports_no_chain_errors(api):
     splitter = {"Kind": "service-splitter", "Name": "web", "Splits": [{"Weight": 100}]}
     assert (await api.put("/v1/config", splitter)).status_code == 500
     assert (await api.put("/v1/config", splitter, cas=7)).text == "false"
@@ -138,7 +138,7 @@ async def test_durations_have_the_form_that_go_clients_decode(api):
 
 
 @pytest.mark.parametrize("entries_at_once", [0, 100])
-async def test_what_would_break_a_chain_is_refused_whichever_entry_does(api, monkeypatch, entries_at_once):
+async def test_any_entry_that_would_break_a_chain_is_rejected(api, monkeypatch, entries_at_once):
     monkeypatch.setattr(chain_check, "ENTRIES_AT_ONCE", entries_at_once)
 
     async def refused(body: dict[str, object], text: str) -> None:
@@ -160,7 +160,7 @@ async def test_what_would_break_a_chain_is_refused_whichever_entry_does(api, mon
     assert (await api.http.delete("/v1/config/service-resolver/web")).status_code == 200
 
 
-async def test_one_name_is_one_gateway(api):
+async def test_two_gateways_cannot_share_a_name(api):
     for kind, status in (("ingress-gateway", 200), ("terminating-gateway", 500)):
         answer = await api.put("/v1/config", {"Kind": kind, "Name": "front"})
         assert answer.status_code == status
@@ -175,13 +175,13 @@ async def test_one_name_is_one_gateway(api):
         ({"Destination": {"ResponseHeaders": {"Add": {"X-Share": "100%"}}}}, "write %% for a literal one"),
     ],
 )
-async def test_routes_that_no_sidecar_could_follow_are_refused(api, route, text):
+async def test_routes_that_sidecars_cannot_serve_are_rejected(api, route, text):
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
     answer = await api.put("/v1/config", {"Kind": "service-router", "Name": "web", "Routes": [route]})
     assert (answer.status_code, text in answer.text) == (500, True), answer.text
 
 
-async def test_balancing_that_no_sidecar_could_do_is_refused(api):
+async def test_unsupported_load_balancing_is_rejected(api):
     hashing = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "a b"}]}
     answer = await api.put("/v1/config", {"Kind": "service-resolver", "Name": "web", "LoadBalancer": hashing})
     assert (answer.status_code, "'a b' is not a valid header name" in answer.text) == (500, True), answer.text
@@ -239,7 +239,7 @@ async def test_balancing_that_no_sidecar_could_do_is_refused(api):
         ),
     ],
 )
-async def test_policies_that_no_sidecar_could_follow_are_refused(api, entry, text):
+async def test_policies_that_sidecars_cannot_enforce_are_rejected(api, entry, text):
     answer = await api.put("/v1/config", {"Name": "web", **entry})
     assert (answer.status_code, text in answer.text) == (500, True), answer.text
 
@@ -279,7 +279,7 @@ async def test_policies_that_no_sidecar_could_follow_are_refused(api, entry, tex
         ),
     ],
 )
-async def test_what_no_sidecar_would_do_is_refused(api, entry, text):
+async def test_settings_that_sidecars_do_not_support_are_rejected(api, entry, text):
     answer = await api.put("/v1/config", {"Name": "mesh" if entry["Kind"] == "mesh" else "web"} | entry)
     assert (answer.status_code, text in answer.text) == (500, True), answer.text
 
@@ -292,7 +292,7 @@ async def test_requests_of_grpc_services_can_be_split(api):
     assert answer.status_code == 200, answer.text
 
 
-async def test_fields_of_later_clients_are_taken_while_they_are_empty(api):
+async def test_fields_of_newer_clients_are_accepted_if_they_are_empty(api):
     entry = {"Kind": "service-defaults", "Name": "web", "Protocol": "http", "Later": None, "Newer": {"Enabled": False}}
     assert (await api.put("/v1/config", entry)).status_code == 200
     for given in ({"Newer": {"Enabled": True}}, {"Newer": {}}):
@@ -300,7 +300,7 @@ async def test_fields_of_later_clients_are_taken_while_they_are_empty(api):
         assert (answer.status_code, 'invalid config key "Newer"' in answer.text) == (400, True), answer.text
 
 
-async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_refused(api):
+async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_rejected(api):
     rule = {"action": {"type": "DirectResponse", "status": 418}, "matches": [{"path": {"kind": "exact", "value": "/"}}]}
     entry = {"Kind": "service-traffic", "Name": "web", "Traffic": {"routes": {"hosts": [{"rules": [rule]}]}}}
     assert (await api.put("/v1/config", entry)).text == "true"
@@ -310,7 +310,7 @@ async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_refused(api
     assert (answer.status_code, "unknown field 'paht'" in answer.text) == (500, True)
 
 
-async def test_kinds_of_one_entry_need_no_name(api):
+async def test_singleton_kinds_need_no_name(api):
     for kind, name, shown in (("mesh", "mesh", None), ("proxy-defaults", "global", "global")):
         assert (await api.put("/v1/config", {"Kind": kind})).text == "true"
         assert (await api.get(f"/v1/config/{kind}/{name}")).json().get("Name") == shown
@@ -334,12 +334,12 @@ async def test_service_intentions_and_intentions_are_two_views_of_the_same_rules
         (b'{"Kind": "service-defaults", "Protocol": "http"}', 500, "Name is required"),
     ],
 )
-async def test_bad_entries_are_refused(api, body, status, text):
+async def test_bad_entries_are_rejected(api, body, status, text):
     response = await api.put("/v1/config", body)
     assert (response.status_code, response.text[: len(text)]) == (status, text)
 
 
-async def test_unknown_kind_and_missing_name(api):
+async def test_an_unknown_kind_and_a_missing_name_are_errors(api):
     assert (await api.get("/v1/config/nope")).status_code == 500
     assert (await api.get("/v1/config/nope/x")).text == "invalid config entry kind: nope"
     for path in ("/v1/config/mesh", "/v1/config/mesh/"):
@@ -347,7 +347,7 @@ async def test_unknown_kind_and_missing_name(api):
         assert (response.status_code, response.text) == (404, "Must provide both a kind and name to delete")
 
 
-async def test_status(api):
+async def test_status_lists_the_leader_and_the_peers(api):
     assert (await api.get("/v1/status/leader")).text == '"127.0.0.1:8300"'
     assert (await api.get("/v1/status/peers")).json() == ["127.0.0.1:8300", "127.0.0.2:8300"]
 
@@ -368,7 +368,7 @@ async def test_failures_of_the_backend_have_consuls_status(api, failure, status,
         assert response.headers["content-type"].startswith("text/plain")
 
 
-async def test_a_certificate_is_taken_with_its_own_key_only(api):
+async def test_a_certificate_is_accepted_only_with_its_own_key(api):
     root, other = new_root(seed=1), new_root(seed=2)
     first, key = root.root_cert_pem, root.private_key_pem
     body = {"Kind": "inline-certificate", "Name": "gate", "Certificate": first}
@@ -383,13 +383,13 @@ async def test_a_certificate_is_taken_with_its_own_key_only(api):
     assert (await api.put("/v1/config", body | {"PrivateKey": key})).text == "true"
 
 
-async def test_a_failure_while_several_reads_wait_is_answered_as_if_there_was_one(api):
+async def test_a_failure_among_concurrent_reads_gives_a_single_error_response(api):
     api.backend.failure = NoLeader("No cluster leader")
     answer = await api.get("/v1/discovery-chain/web", index=7)
     assert (answer.status_code, answer.text) == (500, "No cluster leader")
 
 
-async def test_a_gateways_listener_and_its_services_speak_one_protocol(api):
+async def test_a_gateways_listener_and_its_services_must_share_a_protocol(api):
     listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "web"}, {"Name": "*"}]}
     gateway = {"Kind": "ingress-gateway", "Name": "front", "Listeners": [listener]}
     answer = await api.put("/v1/config", gateway)

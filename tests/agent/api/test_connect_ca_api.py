@@ -7,7 +7,7 @@ from tests.support.state.api_server import authority_of
 PATH = "/v1/connect/ca/configuration"
 
 
-async def test_ca_is_configured_as_consuls_is(api):
+async def test_the_ca_is_configured_as_in_consul(api):
     unready = await api.put(PATH, {"Provider": "consul"})
     assert (unready.status_code, unready.text) == (500, "No cluster leader")
     await authority_of(api.backend, Runtime(seed=1)).ensure_root()
@@ -35,7 +35,7 @@ async def test_ca_is_configured_as_consuls_is(api):
     assert "RotatedOutAt" not in new
 
 
-async def test_configuration_that_cannot_be_is_refused_as_consul_does(api):
+async def test_an_invalid_ca_configuration_is_rejected_as_in_consul(api):
     await authority_of(api.backend, Runtime(seed=1)).ensure_root()
     for body, status, text in (
         ({"Provider": "vault"}, 500, 'could not initialize provider: unknown CA provider "vault"'),

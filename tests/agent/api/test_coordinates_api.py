@@ -52,7 +52,7 @@ async def put(http, name, seconds):
     return await http.put("/v1/coordinate/update", json={"Node": name, "Coord": coord})
 
 
-async def test_near_sorts_by_round_trip_time_and_the_unknown_come_last(http):
+async def test_near_sorts_by_round_trip_time_and_nodes_without_coordinates_come_last(http):
     for name, seconds in (("a", 0.30), ("b", 0.12), ("c", 0.10)):
         answer = await put(http, name, seconds)
         assert (answer.status_code, answer.content) == (200, b"")
@@ -66,7 +66,7 @@ async def test_near_sorts_by_round_trip_time_and_the_unknown_come_last(http):
             assert "".join(map(node_of, rows)) == wanted, (path, near)
 
 
-async def test_coordinates_are_listed_in_consul_s_shape_and_go_with_their_node(http, backend):
+async def test_coordinates_are_listed_in_consuls_format_and_removed_with_their_node(http, backend):
     await put(http, "a", 0.3)
     await put(http, "nobody", 0.3)
     coord = {"Vec": [0.3, *[0.0] * 7], "Error": 0.1, "Adjustment": 0.0, "Height": 0.0}
@@ -86,12 +86,12 @@ async def test_coordinates_are_listed_in_consul_s_shape_and_go_with_their_node(h
 
 
 @pytest.mark.parametrize("coord", [{"Vec": [1]}, {"Vec": ["a"] * 8}, {"Vec": [0] * 9}, {"Speed": 1}])
-async def test_what_is_no_coordinate_is_refused(http, coord):
+async def test_an_invalid_coordinate_is_rejected(http, coord):
     assert (await http.put("/v1/coordinate/update", json={"Node": "a", "Coord": coord})).status_code == 400
     assert (await http.get("/v1/coordinate/nodes")).json() == []
 
 
-async def test_agents_send_rarely_and_the_leader_writes_what_came_in_one_entry(backend, autojump_clock):
+async def test_agents_send_rarely_and_the_leader_batches_updates_in_one_entry(backend, autojump_clock):
     batch, written = CoordinateBatch(backend.fsm.store), []
 
     class Leader:

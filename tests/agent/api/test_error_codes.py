@@ -91,7 +91,7 @@ async def test_a_response_has_the_code_that_its_text_implies_without_one(api, me
     assert (response.headers[CODE_HEADER], code_of_text(response.text)) == (code, code)
 
 
-async def test_a_conflict_has_the_position_of_the_document_that_causes_it(api):
+async def test_a_conflict_has_the_position_of_the_resource_that_causes_it(api):
     response = await api.http.put("/v1/resources", content=ROUTES)
     assert (response.status_code, response.headers[POSITION_HEADER]) == (400, "10:1")
     for headers in (response.headers, ()):

@@ -47,7 +47,7 @@ async def names(http, **params):
     return [event["Name"] for event in answer.json()]
 
 
-async def test_fired_event_reaches_every_agent_and_wakes_who_waits(agents):
+async def test_a_fired_event_reaches_every_agent_and_wakes_blocking_queries(agents):
     web, db = agents
     empty = await db.get("/v1/event/list")
     assert (empty.json(), empty.headers["X-Consul-Index"]) == ([], "1")
@@ -78,7 +78,7 @@ async def test_fired_event_reaches_every_agent_and_wakes_who_waits(agents):
     assert int(answers[0].headers["X-Consul-Index"]) == int(high, 16) ^ int(low, 16)
 
 
-async def test_filters_say_which_nodes_keep_the_event(agents):
+async def test_filters_select_the_nodes_that_keep_an_event(agents):
     web, db = agents
     for name, params in (
         ("to-db-node", {"node": "^db"}),
@@ -107,7 +107,7 @@ async def test_filters_say_which_nodes_keep_the_event(agents):
         ("/v1/event/fire/x?dc=other", b"", 500, "No path to datacenter"),
     ],
 )
-async def test_what_cannot_be_fired_is_refused_with_its_reason(agents, path, body, status, text):
+async def test_an_invalid_event_is_rejected_with_its_reason(agents, path, body, status, text):
     answer = await agents[0].put(path, content=body)
     assert answer.status_code == status
     assert text in answer.text

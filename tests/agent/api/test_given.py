@@ -17,7 +17,7 @@ class Shapes:
         return [*value, "x" * self.size]
 
 
-def test_the_answer_for_an_object_that_is_asked_for_again_is_kept_with_its_headers():
+def test_the_response_for_a_repeated_object_is_cached_with_its_headers():
     given, shape, value = Given(), Shapes(), ("a", "b")
     answers = [given.response(value, HEADERS, shape) for _ in range(4)]
     assert {answer.body for answer in answers} == {b'["a","b",""]'}
@@ -27,7 +27,7 @@ def test_the_answer_for_an_object_that_is_asked_for_again_is_kept_with_its_heade
     assert shape.made == [value, value]
 
 
-def test_the_oldest_answers_go_when_all_together_are_too_large():
+def test_the_oldest_responses_are_evicted_above_the_size_limit():
     given, shape = Given(), Shapes(4 * ANSWER_BYTES)
     values = [(number,) for number in range(KEPT_BYTES_MAX // ANSWER_BYTES // 9 + 1)]
     for value in values * 2:
@@ -39,7 +39,7 @@ def test_the_oldest_answers_go_when_all_together_are_too_large():
     assert shape.made == [values[0]]
 
 
-def test_some_answers_are_kept_however_large():
+def test_a_minimum_number_of_responses_is_cached_regardless_of_size():
     given, shape = Given(), Shapes(60 * ANSWER_BYTES)
     values = [(number,) for number in range(KEPT_MIN)]
     for value in values * 3:
@@ -47,7 +47,7 @@ def test_some_answers_are_kept_however_large():
     assert len(shape.made) == 2 * len(values)
 
 
-def test_nothing_is_kept_of_more_things_in_turn_than_there_is_room_for():
+def test_nothing_is_cached_when_more_objects_alternate_than_fit():
     given, shape = Given(), Shapes()
     values = [(number,) for number in range(ASKED_MAX + 1)]
     for value in values * 2:

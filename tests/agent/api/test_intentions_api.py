@@ -17,7 +17,7 @@ async def put_rule(api, source, destination, body):
     return await api.put(EXACT, body, source=source, destination=destination)
 
 
-async def test_exact_put_get_delete(api):
+async def test_an_exact_intention_can_be_written_read_and_deleted(api):
     body = {"Action": "deny", "Description": "no", "Meta": {"a": "b"}, "SourceType": "consul", "SourceNS": ""}
     assert (await put_rule(api, "web", "db", body)).text == "true"
     got = await api.get(EXACT, source="web", destination="default/db")
@@ -59,7 +59,7 @@ async def test_list_is_by_precedence_and_filtered(api):
     assert [row["Precedence"] for row in rows] == [8]
 
 
-async def test_empty_list_is_a_list(api):
+async def test_an_empty_result_is_a_json_list(api):
     assert (await api.get("/v1/connect/intentions")).text == "[]"
     assert (await api.get("/v1/connect/intentions/match", by="source", name="x")).json() == {"x": []}
 
@@ -90,7 +90,7 @@ async def test_check_follows_precedence_then_the_default(api):
     assert await allowed("a", "b") is True
 
 
-async def test_match_answers_for_several_names(api):
+async def test_match_accepts_several_names(api):
     await put_rule(api, "web", "db", {"Action": "allow"})
     await put_rule(api, "*", "*", {"Action": "deny"})
     response = await api.http.get("/v1/connect/intentions/match?by=destination&name=db&name=cache")
@@ -130,7 +130,7 @@ async def test_match_of_several_names_wakes_for_any_of_them(api):
         ("/v1/connect/intentions/4ca8e74b-6350-7587-addf-a18084928f3c", 404, "Intention not found"),
     ],
 )
-async def test_bad_reads(api, path, status, text):
+async def test_invalid_reads_are_rejected(api, path, status, text):
     response = await api.http.get(path)
     assert (response.status_code, response.text[: len(text)]) == (status, text)
 
@@ -148,7 +148,7 @@ async def test_bad_reads(api, path, status, text):
         ({"Action": True}, 400, "Request decode failed: json: cannot unmarshal bool into field Action"),
     ],
 )
-async def test_bad_rules_are_refused(api, body, status, text):
+async def test_bad_rules_are_rejected(api, body, status, text):
     response = await put_rule(api, "a", "b", body)
     assert (response.status_code, response.text[: len(text)]) == (status, text)
     assert (await api.get("/v1/connect/intentions")).json() == []
@@ -163,7 +163,7 @@ async def test_permissions_take_snake_case_and_come_back_as_stored(api):
     assert "Action" not in rule
 
 
-async def test_deprecated_endpoints_by_id(api):
+async def test_the_deprecated_endpoints_work_by_id(api):
     body = {"SourceName": "a", "DestinationName": "b", "SourceType": "consul", "Action": "allow"}
     created = await api.http.post("/v1/connect/intentions", json=body)
     path = "/v1/connect/intentions/" + created.json()["ID"]
@@ -245,7 +245,7 @@ async def test_ca_roots_never_show_a_private_key(api):
     assert pem.text == root.root_cert_pem + "\n"
 
 
-async def test_a_rule_that_its_entry_puts_into_audit_mode_says_so(api):
+async def test_a_rule_shows_the_audit_mode_of_its_entry(api):
     entry = {
         "Kind": "service-intentions", "Name": "db", "Meta": {"mesh-intentions/web": "audit", "team": "a"},
         "Sources": [{"Name": "web", "Action": "deny"}, {"Name": "*", "Action": "deny"}],
@@ -282,7 +282,7 @@ async def test_permissions_need_a_service_that_speaks_http(api):
     assert (await api.http.delete("/v1/config/proxy-defaults/global")).status_code == 200
 
 
-async def test_a_pattern_that_is_none_is_refused_when_it_is_written(api):
+async def test_an_invalid_pattern_is_rejected_on_write(api):
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
     bad = [{"Action": "deny", "HTTP": {"PathRegex": "/a("}}]
     refused = await put_rule(api, "web", "db", {"Permissions": bad})

@@ -62,7 +62,7 @@ async def change(http, method, key):
     return await http.request(method, "/v1/operator/keyring", json={"Key": text(key)})
 
 
-async def test_keys_rotate_in_both_pools_and_are_there_after_a_restart(http, tmp_path):
+async def test_keys_rotate_in_both_pools_and_survive_a_restart(http, tmp_path):
     for method, key in (("POST", NEW), ("PUT", NEW), ("DELETE", OLD)):
         answer = await change(http, method, key)
         assert (answer.status_code, answer.content) == (200, b"")
@@ -83,7 +83,7 @@ async def test_keys_rotate_in_both_pools_and_are_there_after_a_restart(http, tmp
     assert KeyringFile(str(tmp_path), "local", OLD).keys == (NEW,)
 
 
-async def test_what_a_member_refuses_is_told_with_its_name(http):
+async def test_a_members_rejection_is_reported_with_its_name(http):
     answer = await change(http, "PUT", NEW)
     assert answer.status_code == 500
     assert "\n\t* dc1 (LAN) error: 2/2 nodes reported failure\n\t* a: " in answer.text
@@ -93,7 +93,7 @@ async def test_what_a_member_refuses_is_told_with_its_name(http):
     assert lan["Keys"] == {text(OLD): 2}
 
 
-async def test_a_pool_without_keys_says_so_when_it_is_asked_for_them(nursery):
+async def test_listing_the_keys_of_an_unencrypted_pool_is_an_error(nursery):
     lan, wan = gossip_driver("a"), gossip_driver("a.dc1")
     await nursery.start(lan.run)
     await nursery.start(wan.run)
@@ -124,7 +124,7 @@ async def test_a_keyring_file_that_cannot_be_written_is_an_error_to_the_caller(h
         ("?local-only=1", {"Key": ""}, 400, "only be used when listing"),
     ],
 )
-async def test_malformed_requests_are_refused(http, query, body, status, reason):
+async def test_malformed_requests_are_rejected(http, query, body, status, reason):
     answer = await http.post(f"/v1/operator/keyring{query}", json=body)
     assert answer.status_code == status
     assert reason in answer.text

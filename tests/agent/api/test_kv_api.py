@@ -31,7 +31,7 @@ async def test_empty_value_is_null_and_missing_key_is_an_empty_404_with_index(ap
         assert int(missing.headers["x-consul-index"]) >= 1
 
 
-async def test_raw_is_bytes_that_no_browser_runs(api):
+async def test_a_raw_value_is_served_as_bytes_that_no_browser_runs(api):
     await api.put("/v1/kv/page", b"<script>\xff")
     raw = await api.get("/v1/kv/page", raw="")
     assert raw.content == b"<script>\xff"
@@ -41,7 +41,7 @@ async def test_raw_is_bytes_that_no_browser_runs(api):
     assert raw.headers["x-consul-index"] == "10"
 
 
-async def test_recurse_keys_and_separator(api):
+async def test_recurse_keys_and_separator_list_a_tree(api):
     assert (await api.get("/v1/kv/", keys="")).json() == []  # where a prefix with no keys is a 404
     for key in ("a/x", "a/y/1", "a/y/2", "b"):
         await api.put(f"/v1/kv/{key}", b"v")
@@ -102,7 +102,7 @@ async def test_recursive_delete_stays_inside_its_prefix(api):
         ("GET", "/v1/kv/k?partition=p", 400, "Invalid query parameter"),
     ],
 )
-async def test_bad_requests(api, raw_request, method, target, status, text):
+async def test_invalid_requests_are_rejected(api, raw_request, method, target, status, text):
     answer = await raw_request(method, target)
     assert (answer.status, answer.body.decode()[: len(text)]) == (status, text)
     assert api.backend.commands == []
@@ -121,7 +121,7 @@ async def test_keys_are_byte_exact_and_decoded_once(api, raw_request):
         assert api.backend.commands[-1].key == key
 
 
-async def test_value_at_the_limit_is_taken_and_one_byte_more_is_413(api):
+async def test_a_value_at_the_limit_is_accepted_and_one_byte_more_is_413(api):
     assert (await api.put("/v1/kv/k", b"x" * 524288)).status_code == 200
     over = await api.put("/v1/kv/k", b"x" * 524289)
     assert over.status_code == 413

@@ -75,7 +75,7 @@ async def test_servers_are_shown_as_consul_shows_them() -> None:
         assert state["Servers"][leader]["Status"] == "leader"
 
 
-async def test_leadership_goes_to_the_server_named() -> None:
+async def test_leadership_is_transferred_to_the_named_server() -> None:
     async with three_servers() as cluster:
         chosen = cluster.followers()[1]
         async with api_of(cluster.followers()[0]) as http:
@@ -131,7 +131,7 @@ async def test_autopilot_settings_are_replicated_and_compared_before_they_are_se
         assert (await http.put(path, json={"MinQuorums": 3})).status_code == 400
 
 
-async def test_a_new_server_follows_until_it_has_been_stable_for_long_enough() -> None:
+async def test_a_new_server_is_a_nonvoter_until_it_has_been_stable_long_enough() -> None:
     async with three_servers() as cluster, api_of(cluster.leader()) as http:
         path = "/v1/operator/autopilot/configuration"
         await until(lambda: cluster.leader().cluster.store.autopilot.modify_index)

@@ -25,7 +25,7 @@ async def services(api, **params):
     return {row["Name"]: row for row in answer.json()["Services"]}, answer.headers["x-consul-index"]
 
 
-async def test_a_failing_service_says_why(api):
+async def test_a_failing_service_shows_the_reason(api):
     await register(api, "n1", service={"Service": "api", "Tags": ["v1"]}, checks=[UP])
     await register(api, "n2", service={"Service": "api"}, checks=[UP, down("api")])
     await register(api, "n1", service=sidecar("api"))
@@ -58,7 +58,7 @@ async def test_the_protocol_includes_the_one_that_a_resource_implies(api):
     assert (await services(api))[0]["api"]["Protocol"] == "http"
 
 
-async def test_an_open_page_hears_of_the_next_change(api):
+async def test_a_blocking_query_returns_on_the_next_change(api):
     await register(api, "n1", service={"Service": "api"}, checks=[UP])
     _, index = await services(api)
     seen = []
@@ -76,7 +76,7 @@ async def test_an_open_page_hears_of_the_next_change(api):
     assert int(newer) > int(index)
 
 
-async def test_servers_that_know_no_summary_are_asked_for_the_catalog(api, monkeypatch):
+async def test_the_catalog_is_read_from_servers_that_have_no_summary(api, monkeypatch):
     await register(api, "n1", service={"Service": "api"}, checks=[UP, down("api")])
     new, index = await services(api)
     read = api.backend.read

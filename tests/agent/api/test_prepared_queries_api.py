@@ -18,7 +18,7 @@ async def create(api, **body: object) -> str:
     return str(answer.json()["ID"])
 
 
-async def test_a_query_is_kept_changed_and_removed(api):
+async def test_a_query_is_stored_updated_and_deleted(api):
     made = await create(api, Name="best", Service={"Service": "web", "Failover": {"Datacenters": ["dc2"]}})
     shown = await api.get(f"/v1/query/{made}")
     assert shown.headers["X-Consul-Index"] == "10"
@@ -98,6 +98,6 @@ async def test_a_template_is_explained(api):
         ("PUT", "/v1/query", {}, 405, ""),
     ],
 )
-async def test_what_cannot_be_done_is_said_as_consul_does(api, method, path, body, status, text):
+async def test_errors_have_consuls_texts(api, method, path, body, status, text):
     answer = await api.http.request(method, path, json=body)
     assert (answer.status_code, answer.text[: len(text)]) == (status, text)

@@ -76,7 +76,7 @@ def test_a_server_is_ready_when_it_votes_and_the_next_one_may_be_replaced(tmp_pa
             server.kill_workers()
 
 
-def test_each_probe_answers_its_own_question(agents):
+def test_each_probe_reports_its_own_condition(agents):
     server, client = agents
     client.start()
     client.expect("/live", "ok", status=200)

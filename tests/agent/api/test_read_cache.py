@@ -39,7 +39,7 @@ async def register(backend: MemoryBackend, node: str) -> None:
     await backend.apply(Register(Node(node, "10.0.0.1"), Service("web", "web"), ()))
 
 
-async def test_the_second_answer_comes_from_the_agent_and_follows_the_state(autojump_clock, backend, cache):
+async def test_the_second_response_comes_from_the_cache_and_follows_the_state(autojump_clock, backend, cache):
     first = await ask(backend, cache)
     assert (dict(first.headers)["X-Cache"], first.body) == ("MISS", b"[]")
     await register(backend, "n1")
@@ -51,7 +51,7 @@ async def test_the_second_answer_comes_from_the_agent_and_follows_the_state(auto
     assert len(backend.options) == reads
 
 
-async def test_an_index_waits_for_a_newer_answer_or_the_time(autojump_clock, backend, cache):
+async def test_an_index_waits_for_a_newer_result_or_the_timeout(autojump_clock, backend, cache):
     index = int(dict((await ask(backend, cache)).headers)["X-Consul-Index"])
     answers: list[bytes] = []
 
@@ -69,7 +69,7 @@ async def test_an_index_waits_for_a_newer_answer_or_the_time(autojump_clock, bac
     assert 16 <= trio.current_time() - began <= 17
 
 
-async def test_without_servers_the_last_answer_stays_and_says_its_age(autojump_clock, backend, cache):
+async def test_without_servers_the_cached_result_is_served_with_its_age(autojump_clock, backend, cache):
     await register(backend, "n1")
     await ask(backend, cache)
     await trio.testing.wait_all_tasks_blocked()
@@ -82,7 +82,7 @@ async def test_without_servers_the_last_answer_stays_and_says_its_age(autojump_c
         await cache.read(ListServiceHealth("other"), ReadOptions(), datacenter="dc1")
 
 
-async def test_what_was_not_asked_for_the_longest_makes_room(backend, cache):
+async def test_the_least_recently_used_result_is_evicted(backend, cache):
     for number in range(ENTRIES_MAX + 1):
         await cache.read(ListServiceHealth(f"s{number}"), ReadOptions(), datacenter="dc1")
     assert (await cache.read(ListServiceHealth("s1"), ReadOptions(), datacenter="dc1"))[1].is_hit

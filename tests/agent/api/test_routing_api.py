@@ -78,7 +78,7 @@ async def test_each_merged_gateway_rule_names_its_own_route(api):
     assert found["Routes"][-1]["Action"] == "respond with 404"
 
 
-async def test_consul_s_entries_are_sources_until_a_virtual_service_replaces_them(api):
+async def test_consuls_entries_are_sources_until_a_virtual_service_replaces_them(api):
     await write(api, "service-defaults", "api", {"Protocol": "http"})
     resolver = {"Subsets": SUBSETS, "ConnectTimeout": "7s", "Failover": {"v2": {"ServiceSubset": "v1"}}}
     splits = [{"Weight": 90, "ServiceSubset": "v1"}, {"Weight": 10, "ServiceSubset": "v2"}]
@@ -108,7 +108,7 @@ async def test_consul_s_entries_are_sources_until_a_virtual_service_replaces_the
     assert routes(await routing(api)) == [({"api": 100}, ["VirtualService front"])]
 
 
-async def test_a_policy_hides_the_resolver_s_setting_that_it_overrides(api):
+async def test_a_policy_hides_the_resolvers_setting_that_it_overrides(api):
     await write(api, "service-resolver", "api", {"ConnectTimeout": "7s"})
     policy = {"loadBalancer": {"simple": "RANDOM"}, "connectionPool": {"tcp": {"connectTimeout": "2s"}}}
     await apply(api, "DestinationRule", "pool", {"host": "api", "trafficPolicy": policy})

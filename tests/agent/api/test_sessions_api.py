@@ -19,7 +19,7 @@ async def create(api, **body: object) -> str:
     return str(answer.json()["ID"])
 
 
-async def test_a_session_as_it_is_made_and_shown(api, host):
+async def test_a_session_is_created_and_read(api, host):
     made = await create(api)
     shown = await api.get(f"/v1/session/info/{made}")
     assert shown.headers["X-Consul-Index"] == "11"
@@ -59,7 +59,7 @@ async def test_small_lock_delays_are_seconds(api, host, given, delay_ns):
         ({"NodeChecks": [], "ServiceChecks": [{"ID": "up"}]}, [], [{"ID": "up", "Namespace": ""}]),
     ],
 )
-async def test_checks_in_old_and_new_spelling(api, host, body, node_checks, service_checks):
+async def test_checks_are_accepted_in_the_old_and_the_new_form(api, host, body, node_checks, service_checks):
     up = {"CheckID": "up", "Name": "up", "Status": "passing"}
     await api.put("/v1/catalog/register", {"Node": "host", "SkipNodeUpdate": True, "Check": up})
     shown = (await api.get(f"/v1/session/info/{await create(api, **body)}")).json()[0]
@@ -80,7 +80,7 @@ async def test_checks_in_old_and_new_spelling(api, host, body, node_checks, serv
         ({"Nodes": "other"}, 400, 'Request decode failed: json: unknown field "Nodes"'),
     ],
 )
-async def test_what_no_session_can_be(api, host, body, status, text):
+async def test_invalid_sessions_are_rejected(api, host, body, status, text):
     answer = await api.put("/v1/session/create", body)
     assert (answer.status_code, answer.text) == (status, text)
 
@@ -98,7 +98,7 @@ async def test_names_and_ids_must_be_given(api):
     assert (missing.status_code, missing.text) == (404, "Session id 'nobody' not found")
 
 
-async def test_a_lock_is_taken_kept_and_given_back(api, host):
+async def test_a_lock_is_acquired_held_and_released(api, host):
     first, second = await create(api), await create(api)
     assert (await api.put("/v1/kv/k", b"1", acquire=first, flags=3)).json() is True
     assert (await api.put("/v1/kv/k", b"2", acquire=second)).json() is False
@@ -117,7 +117,7 @@ async def test_a_lock_is_taken_kept_and_given_back(api, host):
         assert (answer.status_code, answer.text) == (500, f"raft apply failed: {text}")
 
 
-async def test_whoever_waits_for_a_lock_hears_of_the_end_of_its_session(api, host):
+async def test_a_lock_waiter_wakes_when_the_holders_session_ends(api, host):
     made = await create(api, LockDelay="0s", Behavior="delete")
     await api.put("/v1/kv/k", b"", acquire=made)
     index = int((await api.get("/v1/kv/k")).headers["X-Consul-Index"])

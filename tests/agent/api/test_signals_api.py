@@ -45,7 +45,7 @@ async def journal() -> Journal:
     return Journal(9, CHANGES)
 
 
-async def test_an_edge_has_what_a_glance_needs():
+async def test_an_edge_has_its_summary_metrics():
     shown = await ask("/v1/mesh/traffic", signals=Signals((BUSY, TCP, REFUSED)))
     assert (shown["WindowS"], shown["Missing"]) == (60, ["n2"])
     assert shown["Edges"][0] == {
@@ -78,7 +78,7 @@ async def test_one_service_is_shown_with_its_neighbours():
         await ask("/v1/mesh/traffic", "window=5", signals=None)
 
 
-async def test_what_a_token_may_not_read_is_not_there():
+async def test_metrics_that_a_token_may_not_read_are_omitted():
     rights = Rights([Rule("service", name, False, "read") for name in ("api", "web")])
     shown = await ask("/v1/mesh/traffic", rights=rights, signals=Signals((BUSY, TCP, REFUSED)))
     assert [edge["Destination"] for edge in shown["Edges"]] == ["api"]
@@ -92,7 +92,7 @@ async def test_what_a_token_may_not_read_is_not_there():
     assert (await ask("/v1/mesh/history", rights=rights, signals=minutes))["Minutes"] == []
 
 
-async def test_applications_that_do_not_listen_are_told_to_who_may_read_them():
+async def test_applications_that_do_not_listen_are_shown_only_to_their_readers():
     signals = Signals(silent=(Silent("api", "n1", "127.0.0.1:80"), Silent("db", "n1", "127.0.0.1:81")))
     api, db = ({"Service": one.service, "Node": "n1", "Address": one.address} for one in signals.silent)
     shown = await ask("/v1/mesh/traffic", signals=signals)
@@ -105,7 +105,7 @@ async def test_applications_that_do_not_listen_are_told_to_who_may_read_them():
     assert (await ask("/v1/mesh/traffic", rights=rights, signals=signals))["Silent"] == []
 
 
-async def test_changes_are_told_the_latest_first():
+async def test_changes_are_listed_newest_first():
     shown = await ask("/v1/mesh/history", signals=Signals())
     assert [change["What"] for change in shown["Changes"]] == ["leader", "intention", "check"]
     assert shown["Changes"][2] == {
@@ -119,7 +119,7 @@ async def test_changes_are_told_the_latest_first():
     assert [change["What"] for change in shown["Changes"]] == ["leader", "check"]
 
 
-async def test_a_leader_that_knows_no_such_question_is_no_failure():
+async def test_a_leader_without_this_call_causes_no_failure():
     shown = await ask("/v1/mesh/traffic", signals=None)
     assert (shown["Edges"], shown["Missing"]) == ([], ["n1", "n2"])
 

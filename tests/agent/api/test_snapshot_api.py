@@ -39,7 +39,7 @@ async def value(agent: Running, key: str) -> bytes | None:
     return None if entry is None else entry.value
 
 
-async def test_a_restored_state_is_on_all_servers_and_wakes_who_waits() -> None:
+async def test_a_restored_state_is_on_all_servers_and_wakes_blocking_queries() -> None:
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         await until(lambda: client.cluster.servers.preferred() is not None)
@@ -76,7 +76,7 @@ async def test_a_restored_state_is_on_all_servers_and_wakes_who_waits() -> None:
             await until(lambda: len({one.cluster.raft.status.applied_index for one in cluster.servers()}) == 1)
 
 
-async def test_a_damaged_archive_is_refused_before_anything_changes() -> None:
+async def test_a_damaged_archive_is_rejected_before_anything_changes() -> None:
     async with world(expect=1) as cluster:
         agent = await cluster.start_server("s1")
         await cluster.wait_for_leader()

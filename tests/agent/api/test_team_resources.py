@@ -182,7 +182,7 @@ async def test_a_team_applies_and_deletes_its_own_resources(send):
         assert (await send(who, one, method="DELETE")).json()["Resources"][0]["Change"] == "deleted"
 
 
-async def test_a_resource_that_reaches_further_is_denied_also_in_a_dry_run(send):
+async def test_a_resource_that_affects_other_namespaces_is_denied_also_in_a_dry_run(send):
     for who, one in ((who, one) for who, manifests in FOREIGN.items() for one in manifests):
         await denial(send, who, one, path="/v1/resources?dry-run")
         await denial(send, who, one)
@@ -201,7 +201,7 @@ async def test_a_team_neither_sees_nor_replaces_nor_deletes_the_resource_of_anot
         await applied(send, "shop", method=method, path="/v1/resources/HTTPRoute/default/shop")
 
 
-async def test_a_team_is_told_that_a_resource_does_not_exist(send):
+async def test_a_team_gets_not_found_for_a_missing_resource(send):
     for method in ("GET", "DELETE"):
         assert (await send("shop", method=method, path="/v1/resources/HTTPRoute/default/x")).status_code == 404
 

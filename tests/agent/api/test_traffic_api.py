@@ -61,7 +61,7 @@ def entry(*sources: dict, name: str = "api", **more: object) -> dict:
     return {"Kind": "service-intentions", "Name": name, "Sources": list(sources), **more}
 
 
-async def test_what_was_seen_here_and_everywhere():
+async def test_observed_calls_are_listed_locally_and_cluster_wide():
     mesh = Mesh()
     assert await mesh.call(LOCAL, "since=5m") == [SHAPE]
     assert await mesh.call(ALL) == {"Services": [SHAPE], "Answered": ["c1", "c2"], "Missing": ["c3"]}
@@ -101,7 +101,7 @@ async def test_proposals_take_snake_case_lists_and_entries_that_remove_all_rules
     assert await mesh.change(entry({"Name": "*", "Action": "allow"}, name="*")) == "none"
 
 
-async def test_audit_cuts_nothing():
+async def test_audit_mode_denies_nothing():
     mesh = Mesh(default_allow=True)
     deny = entry({"Name": "web", "Action": "deny"})
     assert await mesh.change(deny) == "cut"
@@ -116,7 +116,7 @@ async def test_audit_cuts_nothing():
     assert await mesh.change(deny) == "cut"
 
 
-async def test_what_the_end_of_audit_mode_would_cut_is_asked_before_it_ends():
+async def test_a_dry_run_shows_what_ending_audit_mode_would_deny():
     mesh = Mesh()
     whole = ConfigEntry("service-defaults", "api", {"Protocol": "http"}, {"mesh-intentions": "audit"})
     await mesh.backend.apply(ConfigEntrySet(whole))
@@ -143,7 +143,7 @@ async def test_what_the_end_of_audit_mode_would_cut_is_asked_before_it_ends():
         (entry({"Name": "web", "Action": "deny"}, Meta={"mesh-intentions": "on"}), "must be one of enforce, audit"),
     ],
 )
-async def test_a_proposal_that_is_none_says_why(body, reason):
+async def test_an_invalid_proposal_is_rejected_with_the_reason(body, reason):
     with pytest.raises((InvalidRequest, MalformedJson, Refused)) as raised:
         await Mesh().call(DRY_RUN, body=body)
     assert reason in str(raised.value)

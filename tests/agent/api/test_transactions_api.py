@@ -7,7 +7,7 @@ import pytest
 from mesh.model.command import Transaction
 
 
-async def test_results_and_errors_as_consul_gives_them(api):
+async def test_results_and_errors_match_consuls(api):
     node = {"Node": "n1", "Address": "::1"}
     done = await api.put(
         "/v1/txn",
@@ -57,7 +57,7 @@ async def test_rows_can_be_sent_back_as_they_were_read(api):
     assert (await api.put("/v1/txn", [service])).status_code == 409
 
 
-async def test_reads_alone_are_no_entry_of_the_log(api):
+async def test_a_read_only_transaction_writes_no_log_entry(api):
     await api.put("/v1/kv/a/b", b"v")
     answer = await api.put("/v1/txn", [{"KV": {"Verb": "get-tree", "Key": "a"}}], stale="")
     assert [row["KV"]["Value"] for row in answer.json()["Results"]] == ["dg=="]
@@ -83,7 +83,7 @@ async def test_reads_alone_are_no_entry_of_the_log(api):
         (b" " * 524289, 413, "Request body(524289 bytes) too large, max size: 524288 bytes."),
     ],
 )
-async def test_bad_bodies(api, body, status, text):
+async def test_invalid_bodies_are_rejected(api, body, status, text):
     answer = await api.put("/v1/txn", body)
     assert (answer.status_code, answer.text[: len(text)]) == (status, text)
     assert api.backend.commands == []

@@ -32,7 +32,7 @@ async def test_nodes_come_with_their_services_and_checks(shop):
     assert [row["Node"] for row in chosen.json()] == ["n2"]
 
 
-async def test_services_are_summed_up(shop):
+async def test_services_are_summarized(shop):
     rows = {row["Name"]: row for row in (await shop.get("/v1/internal/ui/services")).json()}
     assert list(rows) == ["api", "api-sidecar-proxy", "web", "web-sidecar-proxy"]
     assert rows["api"] == {
@@ -85,7 +85,7 @@ async def test_topology_follows_registrations_and_intentions(shop):
     assert (await shop.get("/v1/internal/ui/service-topology/web")).text == "Missing service kind"
 
 
-async def test_gateways_lead_to_what_their_entries_name(shop):
+async def test_gateways_link_to_the_services_in_their_entries(shop):
     listener = {"Port": 8080, "Protocol": "http", "Services": [{"Name": "web", "Hosts": ["web.example.com"]}]}
     entries = (
         {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
@@ -183,19 +183,19 @@ async def test_a_discovery_chain_is_the_graph_of_its_entries(shop):
         ("PUT", "/v1/acl/tokens", 405, "method PUT not allowed"),
     ],
 )
-async def test_what_is_turned_off_says_so(api, method, path, status, text):
+async def test_a_disabled_feature_is_reported_as_disabled(api, method, path, status, text):
     answer = await api.http.request(method, path)
     assert answer.status_code == status
     assert answer.text.startswith(text)
 
 
-async def test_an_answer_of_several_reads_that_blocks_fails_as_any_other(shop):
+async def test_a_blocking_response_of_several_reads_fails_like_any_other(shop):
     shop.backend.failure = NoLeader("No cluster leader")
     answer = await shop.get("/v1/catalog/gateway-services/front", index=5)
     assert (answer.status_code, answer.text) == (500, "No cluster leader")
 
 
-async def test_virtual_ips_that_an_operator_chose_belong_to_one_service(shop):
+async def test_a_manual_virtual_ip_belongs_to_one_service(shop):
     async def assign(service: str, *addresses: str):
         body = {"Service": service, "ManualVIPs": list(addresses)}
         return await shop.put("/v1/internal/service-virtual-ip", body)

@@ -119,7 +119,7 @@ async def test_a_follower_takes_no_backup_until_it_is_elected(tmp_path, mock_clo
         assert names(tmp_path) == at_hours(2)
 
 
-async def test_a_full_disk_costs_no_older_backup_and_is_reported_until_it_is_fixed(tmp_path, mock_clock):
+async def test_a_full_disk_deletes_no_older_backup_and_is_reported_until_it_is_fixed(tmp_path, mock_clock):
     async with Server(tmp_path, mock_clock, retain=1).running() as server:
         server.is_full = True
         await server.wait(HOUR_S)

@@ -44,7 +44,7 @@ def repacked(data: bytes, **changed: bytes | None) -> bytes:
     return out.getvalue()
 
 
-def test_the_state_comes_back_as_it_was() -> None:
+def test_an_archive_restores_the_same_state() -> None:
     fsm = filled()
     meta, state = read_archive(io.BytesIO(archive_of(fsm)), None)
     with state:
@@ -52,7 +52,7 @@ def test_the_state_comes_back_as_it_was() -> None:
         assert (meta.id, meta.index, meta.term, meta.size) == ("1-2-3", 2, 1, state.tell())
 
 
-def test_an_archive_ends_with_the_mark_of_its_end_as_go_programs_want_it() -> None:
+def test_an_archive_ends_with_the_end_marker_that_go_expects() -> None:
     plain = gzip.decompress(archive_of(filled()))
     with tarfile.open(fileobj=io.BytesIO(plain)) as archive:
         last = archive.getmembers()[-1]
@@ -60,7 +60,7 @@ def test_an_archive_ends_with_the_mark_of_its_end_as_go_programs_want_it() -> No
     assert len(plain) == last.offset_data + (blocks_of_last + 2) * tarfile.BLOCKSIZE
 
 
-def test_an_archive_that_ends_early_is_refused_wherever_it_ends() -> None:
+def test_an_archive_truncated_at_any_point_is_rejected() -> None:
     data = archive_of(filled())
     for length in (0, 1, 10, len(data) // 3, len(data) // 2, len(data) - 9, len(data) - 1):
         with pytest.raises(ProtocolError, match=r"cut short|no snapshot"):
@@ -95,18 +95,18 @@ def test_no_altered_byte_changes_what_is_read() -> None:
         ({"../elsewhere": b"x"}, "contains '../elsewhere'"),
     ],
 )
-def test_members_that_do_not_belong_together_are_refused(changed: dict, reason: str) -> None:
+def test_mismatched_archive_members_are_rejected(changed: dict, reason: str) -> None:
     with pytest.raises(ProtocolError, match=reason):
         read_archive(io.BytesIO(repacked(archive_of(filled()), **changed)), None)
 
 
-def test_something_else_is_no_archive() -> None:
+def test_another_file_type_is_rejected() -> None:
     for data in (b"hello", gzip.compress(b"hello"), json.dumps({"Version": 1}).encode()):
         with pytest.raises(ProtocolError):
             read_archive(io.BytesIO(data), None)
 
 
-def test_a_state_that_arrives_through_the_log_counts_as_written_at_its_end() -> None:
+def test_a_state_restored_through_the_log_has_the_index_of_its_last_entry() -> None:
     old, fsm = filled(), Fsm(Store())
     fsm.apply(5, COMMAND_CODEC.encode(KvSet("newer", b"")))
     _, state = read_archive(io.BytesIO(archive_of(old)), None)
@@ -135,7 +135,7 @@ def test_a_state_that_arrives_through_the_log_counts_as_written_at_its_end() -> 
     assert fsm.state_hash() == late.state_hash()
 
 
-def test_pieces_that_do_not_fit_together_change_nothing() -> None:
+def test_mismatched_chunks_change_nothing() -> None:
     fsm = filled()
     before = fsm.state_hash()
 
@@ -154,7 +154,7 @@ def test_pieces_that_do_not_fit_together_change_nothing() -> None:
     assert fsm.state_hash() == before
 
 
-def test_a_restore_without_an_end_is_forgotten() -> None:
+def test_an_unfinished_restore_is_discarded() -> None:
     fsm = Fsm(Store())
     fsm.apply(1, COMMAND_CODEC.encode(RestoreChunk("r", 0, b"abc")))
     fsm.apply(16_000, COMMAND_CODEC.encode(KvSet("a")))

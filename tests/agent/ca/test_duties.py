@@ -71,7 +71,7 @@ async def test_first_leader_makes_the_root_and_the_next_one_keeps_it():
     assert len(server.log) == 1
 
 
-async def test_two_leaders_at_once_agree_on_one_root():
+async def test_two_concurrent_leaders_agree_on_one_root():
     server = Server()
     async with trio.open_nursery() as nursery:
         for _ in range(2):
@@ -102,7 +102,7 @@ async def test_failure_to_write_the_root_reaches_the_caller(autojump_clock):
             await lost.sign(b"")
 
 
-async def test_signed_leaf_is_good_for_72_hours_under_the_root(autojump_clock):
+async def test_a_signed_leaf_is_valid_for_72_hours_under_the_root(autojump_clock):
     server = Server()
     await server.authority.ensure_root()
     issued = await server.authority.sign(web_csr(server))
@@ -114,7 +114,7 @@ async def test_signed_leaf_is_good_for_72_hours_under_the_root(autojump_clock):
     assert len(serials) == 5
 
 
-async def test_identity_of_other_datacenter_server_or_garbage_is_refused(autojump_clock):
+async def test_a_server_identity_another_datacenter_and_garbage_are_rejected(autojump_clock):
     server = Server()
     await server.authority.ensure_root()
     domain = server.roots().trust_domain
@@ -130,7 +130,7 @@ async def test_identity_of_other_datacenter_server_or_garbage_is_refused(autojum
         await server.authority.sign(b"\x30\x03abc")
 
 
-async def test_requests_are_signed_at_200_a_second_and_the_rest_turned_away(autojump_clock):
+async def test_signing_is_limited_to_200_requests_a_second(autojump_clock):
     server = Server()
     await server.authority.ensure_root()
     request = web_csr(server)
@@ -184,7 +184,7 @@ async def test_another_key_type_rotates_the_root_and_old_and_new_leaves_are_trus
     assert len(server.log) == entries
 
 
-async def test_leaves_live_as_long_as_is_set_and_the_root_stays(autojump_clock):
+async def test_changing_the_leaf_ttl_keeps_the_root(autojump_clock):
     server = Server()
     await server.authority.ensure_root()
     index, root = server.fsm.store.roots.index, server.roots().roots[0]
@@ -206,7 +206,7 @@ async def test_leaves_live_as_long_as_is_set_and_the_root_stays(autojump_clock):
     assert server.config().settings["LeafCertTTL"] == "2h"
 
 
-async def test_an_operators_own_root_is_taken_shown_without_its_key_and_given_back(autojump_clock):
+async def test_an_operators_root_is_imported_shown_without_its_key_and_replaced(autojump_clock):
     server = Server(cluster_id=CLUSTER_ID)
     await server.authority.ensure_root()
     own = {"PrivateKey": key_pem(KEY), "RootCert": pem(CA.build())}
@@ -239,7 +239,7 @@ async def test_a_new_cluster_begins_with_the_configured_root_and_its_trust_domai
 
 
 @pytest.mark.parametrize("committed", [False, True])
-async def test_rotation_whose_leader_died_is_whole_or_did_not_happen_and_can_be_asked_for_again(committed):
+async def test_a_rotation_is_atomic_when_its_leader_dies_and_can_be_repeated(committed):
     server = Server()
     await server.authority.ensure_root()
 
@@ -275,7 +275,7 @@ async def test_a_root_whose_key_took_long_to_make_does_not_replace_what_another_
     assert [root.private_key_bits for root in server.roots().roots] == [256, 384]
 
 
-async def test_old_roots_go_after_two_lives_of_a_leaf_and_an_ageing_root_is_replaced(autojump_clock, nursery):
+async def test_old_roots_are_removed_after_two_leaf_lifetimes_and_an_ageing_root_is_replaced(autojump_clock, nursery):
     hours = {"LeafCertTTL": "10h", "IntermediateCertTTL": "30h", "RootCertTTL": "100h"}
     server = Server(first_config=CaConfig(settings=hours))
     await server.authority.ensure_root()
@@ -293,7 +293,7 @@ async def test_old_roots_go_after_two_lives_of_a_leaf_and_an_ageing_root_is_repl
     assert leads_to(await server.authority.sign(web_csr(server)), (second,))
 
 
-async def test_row_14_private_key_never_leaves_through_a_read():
+async def test_no_read_returns_the_private_key():
     server = Server()
     await server.authority.ensure_root()
     key = server.fsm.store.signing_root().private_key_pem
@@ -373,7 +373,7 @@ async def test_a_renewal_that_would_change_nothing_is_rejected():
         await server.authority.import_intermediate(chain, None)
 
 
-async def test_the_ca_leaves_the_company_only_on_request():
+async def test_the_ca_leaves_the_company_root_only_on_request():
     server = await under_company()
     active = server.roots().active_root_id
     await server.authority.configure(replace(server.config(), settings={"PrivateKeyBits": 384}))

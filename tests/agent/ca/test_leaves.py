@@ -50,7 +50,7 @@ def manager_of(backend, *, data_dir=None, runtime=None, seed=1, **options):
     return LeafManager(backend=backend, runtime=runtime, datacenter="dc1", data_dir=data_dir, **options)
 
 
-async def test_first_leaf_is_made_on_demand_and_then_kept(autojump_clock, backend, nursery):
+async def test_the_first_leaf_is_issued_on_demand_and_then_cached(autojump_clock, backend, nursery):
     manager = manager_of(backend)
     await nursery.start(manager.run)
     leaf = await manager.leaf("web")
@@ -157,7 +157,7 @@ async def test_caller_gets_an_error_when_no_leaf_comes_in_time(autojump_clock, b
     await manager.leaf("web", timeout_s=60)
 
 
-async def test_20_renewals_happen_between_60_and_90_percent_and_no_expired_leaf_is_ever_served(
+async def test_renewals_happen_between_60_and_90_percent_and_no_expired_leaf_is_served(
     autojump_clock, backend, nursery, coarse_clock
 ):
     manager = manager_of(backend)
@@ -222,7 +222,7 @@ async def test_retries_back_off_to_a_cap(autojump_clock, backend, nursery):
     assert 20 < len(attempts) < 60
 
 
-async def test_root_change_renews_every_leaf_within_30_seconds_but_not_at_once(autojump_clock, backend, nursery):
+async def test_a_root_change_spreads_the_renewal_of_all_leaves_over_30_seconds(autojump_clock, backend, nursery):
     manager = manager_of(backend)
     await nursery.start(manager.run)
     names = [f"service-{number}" for number in range(40)]
@@ -242,7 +242,7 @@ async def test_root_change_renews_every_leaf_within_30_seconds_but_not_at_once(a
     assert all(manager.current(name).issued.root_id == new.root_id for name in names)
 
 
-async def test_nobody_goes_on_asking_for_a_service_that_is_gone_before_it_has_a_leaf(autojump_clock, backend, nursery):
+async def test_retries_stop_for_a_service_that_is_removed_before_it_has_a_leaf(autojump_clock, backend, nursery):
     manager = manager_of(backend)
     await nursery.start(manager.run)
     asked = []
@@ -262,7 +262,7 @@ async def test_nobody_goes_on_asking_for_a_service_that_is_gone_before_it_has_a_
     assert manager.refusal("web") is None
 
 
-async def test_csr_limit_holds_while_all_leaves_are_renewed_at_once(autojump_clock, nursery):
+async def test_the_csr_limit_holds_while_all_leaves_are_renewed_concurrently(autojump_clock, nursery):
     limit = {"CSRMaxPerSecond": 10}
     backend = StateBackend(WallClock(NOW_S), ca_config=CaConfig(settings=limit))
     await backend.authority.ensure_root()
@@ -282,7 +282,7 @@ async def test_csr_limit_holds_while_all_leaves_are_renewed_at_once(autojump_clo
     assert max(times) < 120
 
 
-async def test_leaf_under_a_root_not_heard_of_yet_is_taken_once_the_roots_arrive(autojump_clock, backend, nursery):
+async def test_a_leaf_under_an_unknown_root_is_accepted_once_the_roots_arrive(autojump_clock, backend, nursery):
     manager = manager_of(backend)
     await nursery.start(manager.run)
     await manager.leaf("api")
@@ -316,7 +316,7 @@ async def test_leaf_under_a_root_not_heard_of_yet_is_taken_once_the_roots_arrive
     assert trio.current_time() - started < 1
 
 
-async def test_name_that_fits_no_identity_fails_at_once_and_for_good(autojump_clock, backend, nursery):
+async def test_a_name_that_fits_no_identity_fails_immediately_and_permanently(autojump_clock, backend, nursery):
     manager = manager_of(backend)
     await nursery.start(manager.run)
     started = trio.current_time()
@@ -325,7 +325,7 @@ async def test_name_that_fits_no_identity_fails_at_once_and_for_good(autojump_cl
     assert trio.current_time() - started < 1
 
 
-async def test_refusal_of_the_leader_reaches_the_caller(autojump_clock, backend, nursery):
+async def test_the_leaders_rejection_reaches_the_caller(autojump_clock, backend, nursery):
     manager = LeafManager(backend=backend, runtime=WallClock(NOW_S), datacenter="dc2", data_dir=None)
     await nursery.start(manager.run)
     with pytest.raises(Refused, match="dc1"):
@@ -345,7 +345,7 @@ async def test_only_the_failures_of_a_held_leaf_are_reported(autojump_clock, bac
         await failed.wait()
 
 
-async def test_crowd_over_the_csr_limit_is_spread_and_all_get_a_leaf(autojump_clock, nursery):
+async def test_requests_over_the_csr_limit_are_spread_out_and_all_get_a_leaf(autojump_clock, nursery):
     backend = StateBackend(WallClock(NOW_S), ca_config=CaConfig(settings={"CSRMaxPerSecond": 10}))
     await backend.authority.ensure_root()
     manager = manager_of(backend)
@@ -356,7 +356,7 @@ async def test_crowd_over_the_csr_limit_is_spread_and_all_get_a_leaf(autojump_cl
     assert len(backend.signed_at) == 60
 
 
-async def test_unused_leaf_is_not_renewed_and_held_one_is(autojump_clock, backend, nursery, coarse_clock):
+async def test_only_a_leaf_in_use_is_renewed(autojump_clock, backend, nursery, coarse_clock):
     manager = manager_of(backend)
     await nursery.start(manager.run)
     await manager.leaf("asked-once")
@@ -495,7 +495,7 @@ async def test_leaf_of_another_cluster_in_the_data_directory_is_not_used(backend
 
 @settings(max_examples=200, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32))
-def test_mutated_leaf_file_is_a_leaf_or_nothing(tmp_path, seed):
+def test_a_mutated_leaf_file_is_loaded_or_ignored(tmp_path, seed):
     rng = random.Random(seed)
     files = LeafFiles(tmp_path)
     issued = IssuedLeaf("certificate", "01", "spiffe://x/y", 1.0, 2.0, "root")

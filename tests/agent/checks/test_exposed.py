@@ -29,7 +29,7 @@ def test_http_and_grpc_checks_of_exposing_services_are_rerouted():
     assert [checks.rerouted(check) for check in DIRECT] == list(DIRECT)
 
 
-def test_a_check_keeps_its_port_until_it_goes_and_none_is_left_without_one(caplog):
+def test_a_check_keeps_its_port_until_it_is_removed_and_every_check_has_one(caplog):
     checks = ExposedChecks("127.0.0.1", (21500, 21500))
     checks.expose({"web"}, (GRPC,))
     for _ in range(2):

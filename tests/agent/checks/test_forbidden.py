@@ -15,7 +15,7 @@ LOOPBACK = [ip_network("127.0.0.0/8"), ip_network("::1/128")]
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]"])
-async def test_a_forbidden_address_is_not_asked_whatever_it_is_called(host):
+async def test_a_forbidden_address_is_not_contacted_under_any_name(host):
     async with listening(lambda _: b"HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nsecret") as target:
         port = target.rpartition(":")[2]
         for fields in ({"tcp": f"{host}:{port}"}, {"http": f"http://{host}:{port}/"}, {"udp": f"{host}:{port}"}):
@@ -25,13 +25,13 @@ async def test_a_forbidden_address_is_not_asked_whatever_it_is_called(host):
             assert "secret" not in result.output
 
 
-async def test_what_is_not_forbidden_is_asked():
+async def test_an_allowed_address_is_contacted():
     async with listening() as target:
         runs = CheckRuns([ip_network("169.254.0.0/16")])
         assert (await runs.run(CheckDefinition(tcp=target), output_bytes_max=4096)).status == "passing"
 
 
-async def test_checks_of_the_operator_and_of_sidecars_at_their_port_are_free():
+async def test_operator_checks_and_sidecar_port_checks_are_not_restricted():
     state = LocalState("n1", Runtime())
     web = {"Name": "web", "Port": 80, "Check": {"CheckID": "own", "TCP": "127.0.0.1:80", "Interval": "10s"}}
     await state.add_service(service_definition(web | {"Connect": {"SidecarService": {}}}))

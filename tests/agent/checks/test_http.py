@@ -22,7 +22,7 @@ def http_check(url: str, **fields: object) -> CheckDefinition:
     [("200 OK", "passing"), ("204 No Content", "passing"), ("299", "passing"), ("429 Too Many Requests", "warning"),
      ("404 Not Found", "critical"), ("500 Internal Server Error", "critical"), ("304 Not Modified", "critical")],
 )  # fmt: skip
-async def test_an_http_answer_decides_the_status_and_is_shown(line: str, status: str) -> None:
+async def test_the_http_response_decides_the_status_and_is_shown(line: str, status: str) -> None:
     async with listening(answer_with(line, b"body")) as address:
         body = "" if line.startswith(("204", "304")) else "body"
         assert await run_check(http_check(f"http://{address}/x")) == (
@@ -31,7 +31,7 @@ async def test_an_http_answer_decides_the_status_and_is_shown(line: str, status:
         )
 
 
-async def test_an_http_check_sends_what_it_is_told() -> None:
+async def test_an_http_check_sends_the_configured_request() -> None:
     heads: list[bytes] = []
 
     def answer(head: bytes) -> bytes:
@@ -76,7 +76,7 @@ async def test_only_the_first_bytes_of_a_body_are_shown() -> None:
 @pytest.mark.parametrize(
     "garbage", [b"", b"SSH-2.0\r\n\r\n", b"HTTP/1.1 999999 X\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n"]
 )
-async def test_a_server_that_talks_nonsense_is_critical(garbage: bytes) -> None:
+async def test_a_malformed_response_is_critical(garbage: bytes) -> None:
     async with listening(lambda head: garbage) as address:
         assert (await run_check(http_check(f"http://{address}/")))[0] == "critical"
 
@@ -110,7 +110,7 @@ async def test_an_untrusted_certificate_is_critical_unless_verification_is_skipp
     assert names[-1] == "app.internal"
 
 
-async def test_nobody_listening_is_critical_and_says_why() -> None:
+async def test_a_closed_port_is_critical_with_the_reason() -> None:
     async with listening() as address:
         pass
     status, output = await run_check(http_check(f"http://{address}/"))
@@ -118,7 +118,7 @@ async def test_nobody_listening_is_critical_and_says_why() -> None:
     assert output == f'GET "http://{address}/": Connection refused'
 
 
-async def test_a_reset_behind_a_whole_answer_is_no_failure(nursery: trio.Nursery) -> None:
+async def test_a_reset_after_a_complete_response_is_not_a_failure(nursery: trio.Nursery) -> None:
     async def serve(stream: trio.SocketStream) -> None:
         await stream.receive_some(65536)
         await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\nfine")
@@ -158,7 +158,7 @@ async def test_a_redirect_leads_to_no_other_scheme(location: str) -> None:
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n123"])
-async def test_a_server_that_does_not_finish_its_answer_is_critical_at_the_timeout(answer: bytes) -> None:
+async def test_an_unfinished_response_is_critical_at_the_timeout(answer: bytes) -> None:
     async def stall(stream: trio.SocketStream) -> None:
         await stream.send_all(answer)
         await trio.sleep_forever()

@@ -60,7 +60,7 @@ async def test_a_check_runs_soon_and_then_every_interval(host: Host, autojump_cl
     assert host.status("c") == "critical"
 
 
-async def test_a_service_that_listens_a_little_late_passes_soon_and_is_then_left_alone(
+async def test_a_service_that_starts_listening_late_passes_soon_and_is_then_checked_at_its_interval(
     host: Host, autojump_clock: trio.testing.MockClock
 ) -> None:
     connections: list[float] = []
@@ -96,9 +96,7 @@ async def test_thresholds_hold_a_status_until_enough_runs_agree(
     assert seen[:2] == ["warning", "critical"]
 
 
-async def test_a_changed_definition_is_run_in_place_of_the_old(
-    host: Host, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_changed_definition_replaces_the_old_one(host: Host, autojump_clock: trio.testing.MockClock) -> None:
     async with listening() as dead:
         pass
     await host.state.add_check(check_definition({"Name": "c", "TCP": dead, "Interval": "10s"}))
@@ -132,13 +130,13 @@ async def test_ttl_lapses_exactly_after_the_last_heartbeat(host: Host, autojump_
     assert host.status("beat") == "critical"
 
 
-async def test_a_ttl_check_that_never_beats_expires(host: Host, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_ttl_check_without_heartbeats_expires(host: Host, autojump_clock: trio.testing.MockClock) -> None:
     await host.state.add_check(check_definition({"Name": "beat", "TTL": "1s", "Status": "passing"}))
     await trio.sleep(1.01)
     assert (host.status("beat"), host.output("beat")) == ("critical", "TTL expired")
 
 
-async def test_a_restored_ttl_result_lives_only_for_what_was_left(
+async def test_a_restored_ttl_result_lasts_only_for_its_remaining_time(
     tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     class Wall(Runtime):
@@ -167,7 +165,7 @@ async def test_a_long_note_is_cut_at_the_smaller_limit(host: Host) -> None:
     assert host.output("beat") == "x" * 10 + " ... (captured 10 of 100 bytes)"
 
 
-async def test_a_script_runs_where_the_configuration_lets_it(
+async def test_a_script_runs_only_if_the_configuration_allows_it(
     tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     script = check_definition({"Name": "disk", "Args": ["echo", "fine"], "Interval": "10s"})
@@ -199,7 +197,7 @@ async def test_only_a_known_ttl_check_takes_heartbeats(host: Host) -> None:
         await host.runner.heartbeat("tcp", status="passing", output="")
 
 
-async def test_a_local_alias_follows_its_service_and_the_node_at_once(host: Host) -> None:
+async def test_a_local_alias_follows_its_service_and_the_node_immediately(host: Host) -> None:
     await host.state.add_check(check_definition({"Name": "mirror", "AliasService": "web"}))
     await host.settled()
     assert host.status("mirror") == "critical"
@@ -225,7 +223,7 @@ async def test_a_sidecar_is_as_healthy_as_its_parent(host: Host) -> None:
     assert host.status("service:web-sidecar-proxy:2") == "critical"
 
 
-async def test_aliases_that_name_each_other_say_what_the_other_checks_do(host: Host) -> None:
+async def test_circular_aliases_report_the_status_of_the_other_checks(host: Host) -> None:
     await host.state.add_service(service_definition({"Name": "web"}))
     for name, target in (("a", {"AliasService": "web"}), ("b", {"AliasNode": "node-1"}), ("disk", {"TTL": "1h"})):
         await host.state.add_check(check_definition({"Name": name, **target}))
@@ -276,9 +274,7 @@ async def test_a_service_critical_for_too_long_is_deregistered(
     assert host.state.service("web") is None
 
 
-async def test_of_many_checks_that_are_due_together_few_run_at_a_time(
-    host: Host, mock_clock: trio.testing.MockClock
-) -> None:
+async def test_few_checks_run_concurrently_when_many_are_due(host: Host, mock_clock: trio.testing.MockClock) -> None:
     turns = 0
     ended: list[int] = []  # in which turn of the event loop
 

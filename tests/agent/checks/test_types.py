@@ -36,7 +36,7 @@ async def test_a_tcp_connection_is_enough_to_pass() -> None:
     assert await run(TCP=address) == ("critical", f"TCP connect {address}: Connection refused")
 
 
-async def test_a_tcp_check_with_tls_wants_a_certificate_that_it_can_trust(tmp_path: Path) -> None:
+async def test_a_tcp_check_with_tls_needs_a_trusted_certificate(tmp_path: Path) -> None:
     async with encrypted(self_signed("app.internal", tmp_path)) as address:
         status, output = await run(TCP=address, TCPUseTLS=True)
         assert status == "critical"
@@ -47,7 +47,7 @@ async def test_a_tcp_check_with_tls_wants_a_certificate_that_it_can_trust(tmp_pa
         )
 
 
-async def test_udp_passes_unless_the_host_says_that_nobody_listens() -> None:
+async def test_udp_passes_unless_the_port_is_unreachable() -> None:
     with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as silent:
         await silent.bind(("127.0.0.1", free_ports(1)[0]))
         address = "{}:{}".format(*silent.getsockname())
@@ -79,7 +79,7 @@ async def encrypted(context: ssl.SSLContext) -> AsyncIterator[str]:
         nursery.cancel_scope.cancel()
 
 
-async def test_grpc_asks_the_health_of_the_server_or_of_one_service() -> None:
+async def test_grpc_checks_the_health_of_the_server_or_of_one_service() -> None:
     async with http2_server(health({b"": 1, b"shop.Cart": 2, b"shop.New": 0})) as address:
         assert await run(GRPC=address) == ("passing", f"gRPC check {address}: success")
         assert await run(GRPC=f"{address}/shop.Cart") == (
@@ -95,13 +95,13 @@ async def test_grpc_asks_the_health_of_the_server_or_of_one_service() -> None:
     ("last_stream", "error", "status"),
     [(1, 0, "passing"), (2**31 - 1, 0, "passing"), (1, 2, "critical"), (0, 0, "critical")],
 )
-async def test_a_server_that_is_about_to_stop_still_answers(last_stream: int, error: int, status: str) -> None:
+async def test_a_server_that_is_shutting_down_still_passes(last_stream: int, error: int, status: str) -> None:
     goaway = GoAwayFrame(0, last_stream_id=last_stream, error_code=error).serialize()
     async with http2_server(health({b"": 1}), before_answers=goaway) as address:
         assert (await run(GRPC=address))[0] == status
 
 
-async def test_a_certificate_without_key_identifiers_is_as_good_as_any(
+async def test_a_certificate_without_key_identifiers_is_accepted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dates = {"not_before_s": time.time() - 60, "not_after_s": time.time() + 3600}
@@ -152,16 +152,16 @@ async def test_a_ping_needs_an_http2_server() -> None:
 
 
 @pytest.mark.parametrize(("code", "status"), [(0, "passing"), (1, "warning"), (2, "critical"), (127, "critical")])
-async def test_a_scripts_exit_status_decides_and_all_it_says_is_shown(code: int, status: str) -> None:
+async def test_a_scripts_exit_status_decides_and_its_output_is_shown(code: int, status: str) -> None:
     script = f"echo out; echo err >&2; exit {code}"
     assert await run(Args=["sh", "-c", script]) == (status, "out\nerr\n")
 
 
-async def test_a_script_that_is_not_there_is_critical() -> None:
+async def test_a_missing_script_is_critical() -> None:
     assert await run(Args=["/nowhere/check"]) == ("critical", "/nowhere/check: No such file or directory")
 
 
-async def test_of_a_long_output_the_end_is_shown() -> None:
+async def test_only_the_end_of_a_long_output_is_shown() -> None:
     status, output = await run(Args=["sh", "-c", "head -c 100000 /dev/zero | tr '\\0' x; echo end"])
     assert status == "passing"
     assert output == "Captured 4096 of 100004 bytes\n...\n" + "x" * 4092 + "end\n"
@@ -175,7 +175,7 @@ async def test_a_script_that_hangs_is_killed_with_its_children(tmp_path: Path) -
         await gone(int(pid))
 
 
-async def test_a_check_that_is_taken_away_leaves_no_process(tmp_path: Path) -> None:
+async def test_a_removed_check_leaves_no_process(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     os.mkfifo(pids)
     async with trio.open_nursery() as nursery:
@@ -197,7 +197,7 @@ async def test_a_script_that_leaves_a_process_behind_is_not_waited_for() -> None
         ("failed", 3, "critical", 'OS Service unhealthy: "web.service": failed'),
     ],
 )
-async def test_systemd_says_whether_a_unit_is_well(
+async def test_a_systemd_check_follows_the_state_of_the_unit(
     state: str, code: int, status: str, output: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     systemctl = tmp_path / "systemctl"
@@ -276,7 +276,7 @@ async def test_a_command_in_a_container_decides_as_a_script_does(
     )
 
 
-async def test_a_commands_outputs_are_told_apart_however_they_arrive() -> None:
+async def test_stdout_and_stderr_are_separated_however_they_are_chunked() -> None:
     pieces = [b"a", b"", b"bcd" * 100, b"\1\0\0\0"]
     stream = b"".join(
         bytes((1 + number % 2, 0, 0, 0)) + len(piece).to_bytes(4, "big") + piece for number, piece in enumerate(pieces)
@@ -288,7 +288,7 @@ async def test_a_commands_outputs_are_told_apart_however_they_arrive() -> None:
         assert outputs.text.encode() == b"".join(pieces)
 
 
-def test_a_tail_is_what_came_last_however_it_came() -> None:
+def test_the_tail_keeps_the_last_bytes_for_any_chunking() -> None:
     tail = Tail(4)
     for piece in (b"ab", b"", b"cdefgh", b"i"):
         tail.add(piece)

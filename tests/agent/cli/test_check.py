@@ -141,14 +141,14 @@ SILENT = Traffic(
         (cluster.of_silent(SILENT, SOME), "failure warning warning", "nothing listens at 127.0.0.1:80 on n1"),
     ],
 )
-def test_each_fault_is_named_with_what_mends_it(found, levels: str, said: str) -> None:
+def test_each_fault_is_reported_with_its_fix(found, levels: str, said: str) -> None:
     seen = list(found)
     assert [one.level for one in seen] == levels.split()
     assert said in " ".join(one.text for one in seen)
     assert all(bool(one.mend) == (one.level != "well") for one in seen)
 
 
-def test_the_date_of_the_api_s_certificate_is_that_of_the_one_that_is_shown(
+def test_the_api_certificates_expiry_is_that_of_the_served_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -171,7 +171,7 @@ def test_the_date_of_the_api_s_certificate_is_that_of_the_one_that_is_shown(
     assert 38 < (end - datetime.now(UTC)).total_seconds() / 86400 < 41
 
 
-def test_a_host_without_an_agent_is_looked_at_by_itself(tmp_path) -> None:
+def test_a_host_without_an_agent_gets_local_checks(tmp_path) -> None:
     (port,) = free_ports(1)
     gone = f"-http-addr=127.0.0.1:{port}"
     done = CliRunner().invoke(check, ["-format=json", gone])

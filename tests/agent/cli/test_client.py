@@ -14,7 +14,7 @@ from agent.cli.common.output import print_table
 from agent.cli.main import cli
 
 
-def test_a_refused_connection_says_what_was_tried_and_what_to_do() -> None:
+def test_a_refused_connection_names_the_address_and_the_next_step() -> None:
     result = CliRunner().invoke(cli, ["members", "-http-addr=127.0.0.1:1"])
     assert result.exit_code == 1
     assert "cannot connect to the agent at 127.0.0.1:1: connection refused" in result.output
@@ -27,7 +27,7 @@ def test_the_environment_names_the_agent(variable: str) -> None:
     assert "cannot connect to the agent at http://127.0.0.1:2" in result.output
 
 
-def test_the_mesh_variable_wins_over_consul_s_and_the_flag_over_both() -> None:
+def test_the_mesh_variable_wins_over_consuls_and_the_flag_over_both() -> None:
     env = {"MESH_HTTP_ADDR": "127.0.0.1:2", "CONSUL_HTTP_ADDR": "127.0.0.1:3"}
     assert "127.0.0.1:2" in CliRunner().invoke(cli, ["leave"], env=env).output
     assert "127.0.0.1:4" in CliRunner().invoke(cli, ["leave", "-http-addr", "127.0.0.1:4"], env=env).output
@@ -77,7 +77,7 @@ def _agent(answers: dict[str, bytes], headers: dict[str, str]) -> Iterator[str]:
         ("deny", "all", False, False),
     ],
 )
-def test_an_empty_answer_says_when_a_token_might_show_more(
+def test_an_empty_result_hints_that_a_token_might_show_more(
     mode: str, token: str, *, is_cut: bool, is_told: bool
 ) -> None:
     answers = {"/v1/catalog/datacenters": b"[]", "/v1/acl/mode": b'{"Mode": "%s"}' % mode.encode()}
@@ -87,7 +87,7 @@ def test_an_empty_answer_says_when_a_token_might_show_more(
     assert ("results may be filtered by ACLs" in result.stderr) == is_told
 
 
-def test_a_check_without_a_leader_asks_nothing_that_waits_for_one() -> None:
+def test_check_makes_no_call_that_needs_a_leader_when_there_is_none() -> None:
     answers = {
         "/v1/agent/self": b'{"DebugConfig": {}, "Stats": {}}',
         "/v1/agent/host": b'{"Memory": null, "Disk": null}',
@@ -102,7 +102,7 @@ def test_a_check_without_a_leader_asks_nothing_that_waits_for_one() -> None:
     assert "cannot be checked without a leader" in result.stdout
 
 
-def test_an_older_agent_that_lacks_what_a_command_needs_is_to_be_upgraded() -> None:
+def test_an_older_agent_without_an_endpoint_gets_upgrade_advice() -> None:
     class Older(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             text = b"Invalid URL path: not a recognized HTTP API endpoint\n"
@@ -122,18 +122,18 @@ def test_an_older_agent_that_lacks_what_a_command_needs_is_to_be_upgraded() -> N
     assert "an older version of Mesh" in result.output
 
 
-def test_intention_check_cannot_tell_with_status_two() -> None:
+def test_intention_check_exits_with_2_when_the_result_is_unknown() -> None:
     assert CliRunner().invoke(cli, ["intention", "check", "-http-addr=127.0.0.1:1", "a", "b"]).exit_code == 2
 
 
-def test_an_address_that_is_none_is_wrong_usage() -> None:
+def test_an_invalid_address_is_a_usage_error() -> None:
     result = CliRunner().invoke(cli, ["members", "-http-addr=http://[::"])
     assert result.exit_code == 1
     assert "is not a valid address" in result.output
 
 
 @pytest.mark.parametrize("address", ["ftp://127.0.0.1:8500", "mesh://a"])
-def test_an_address_of_another_protocol_is_wrong_usage(address: str) -> None:
+def test_an_address_of_another_protocol_is_a_usage_error(address: str) -> None:
     result = CliRunner().invoke(cli, ["members", f"-http-addr={address}"])
     assert result.exit_code == 1
     assert f"'{address}' is neither" in result.output
@@ -144,7 +144,7 @@ def test_a_port_alone_means_this_host() -> None:
     assert "cannot connect to the agent at :1: connection refused" in result.output
 
 
-def test_a_config_file_that_is_missing_is_named_without_python_words() -> None:
+def test_a_missing_config_file_is_named_without_python_jargon() -> None:
     result = CliRunner().invoke(cli, ["config", "write", "nowhere.json"])
     assert "Error: cannot read nowhere.json: No such file or directory\n" in result.output
 
@@ -186,7 +186,7 @@ def _on_a_terminal(monkeypatch: pytest.MonkeyPatch, columns: int) -> None:
     monkeypatch.setenv("TERM", "xterm")
 
 
-def test_a_narrow_terminal_gets_no_column_it_can_do_without(
+def test_a_narrow_terminal_omits_optional_columns(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _on_a_terminal(monkeypatch, 14)
@@ -195,7 +195,7 @@ def test_a_narrow_terminal_gets_no_column_it_can_do_without(
     assert [line.rstrip() for line in lines] == ["Node  Address", "a     10.0.0.1"]
 
 
-def test_what_does_not_fit_on_a_terminal_is_never_broken_in_two(
+def test_a_line_that_is_too_wide_is_never_wrapped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _on_a_terminal(monkeypatch, 12)

@@ -17,14 +17,14 @@ from agent.cli.main import cli
         ("mesh nothing ", []),
     ],
 )
-def test_what_may_stand_at_the_cursor_is_offered(
+def test_completion_offers_what_is_valid_at_the_cursor(
     line: str, expected: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     print_candidates(cli, line)
     assert capsys.readouterr().out.splitlines() == expected
 
 
-def test_shells_get_one_line_and_lose_only_that(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shell_completion_adds_and_removes_exactly_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert install() == 1
     file = tmp_path / ".bashrc"

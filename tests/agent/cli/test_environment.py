@@ -86,7 +86,7 @@ def test_the_request_carries_what_flags_and_environment_name() -> None:
     assert heard[0][1]["Authorization"] == "Basic bWU6cGFzcw=="
 
 
-def test_the_end_of_an_agent_s_log_is_a_failure_and_signals_mean_what_they_meant() -> None:
+def test_the_end_of_the_log_stream_is_a_failure_and_signal_handlers_are_restored() -> None:
     before = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
     with agent() as (address, _):
         result = CliRunner().invoke(cli, ["monitor", f"-http-addr={address}"])
@@ -102,9 +102,7 @@ def test_the_end_of_a_tap_is_a_failure_unless_enough_was_shown() -> None:
     assert "the agent closed the tap" in ended.stderr
 
 
-def test_an_https_agent_and_its_caller_know_each_other_by_certificates(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_https_agent_and_its_caller_authenticate_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for command in (["ca"], ["cert", "-server"], ["cert", "-cli"]):
         assert CliRunner().invoke(cli, ["tls", command[0], "create", *command[1:]]).exit_code == 0
@@ -126,7 +124,7 @@ def test_an_https_agent_and_its_caller_know_each_other_by_certificates(
     assert "Check the HTTPS port and -ca-file" in refused.output
 
 
-def test_a_switch_in_the_environment_that_says_neither_is_refused() -> None:
+def test_an_invalid_boolean_in_the_environment_is_rejected() -> None:
     result = CliRunner().invoke(cli, ["leave"], env={"CONSUL_HTTP_SSL": "perhaps"})
     assert result.exit_code == 1
     assert "CONSUL_HTTP_SSL=perhaps is neither true nor false" in result.output

@@ -43,7 +43,7 @@ def test_flags_of_commands_that_consul_does_not_have_may_come_after_arguments() 
     ]  # fmt: skip
 
 
-def test_a_flag_s_value_may_begin_with_a_dash() -> None:
+def test_a_flags_value_may_begin_with_a_dash() -> None:
     assert put.make_context("put", ["-http-addr", "-odd-", "key"]).params["http_addr"] == "-odd-"
 
 
@@ -53,7 +53,7 @@ def test_an_unknown_flag_is_named_with_the_nearest_one() -> None:
     assert "there is no flag -flgas. Did you mean -flags?" in result.output
 
 
-def test_a_switch_given_something_else_is_refused() -> None:
+def test_an_invalid_value_for_a_switch_is_rejected() -> None:
     result = CliRunner().invoke(cli, ["kv", "put", "-cas=perhaps", "key"])
     assert result.exit_code == 1
     assert "'perhaps' is not true or false" in result.output
@@ -65,7 +65,7 @@ def test_an_unknown_command_is_named_with_the_nearest_one() -> None:
     assert "there is no command 'membres'. Did you mean `mesh members`?" in result.output
 
 
-def test_a_flag_before_the_command_is_told_where_it_belongs() -> None:
+def test_a_flag_before_the_command_gets_a_hint_about_its_position() -> None:
     result = CliRunner().invoke(cli, ["-http-addr", "x", "members"])
     assert result.exit_code == 1
     assert "`mesh members -http-addr ...`" in result.output
@@ -75,7 +75,7 @@ def test_a_flag_before_the_command_is_told_where_it_belongs() -> None:
     ("args", "flag"),
     [("kv get key --http-addr=x", "-http-addr"), ("intention create web api -deny", "-deny")],
 )
-def test_wrong_usage_with_a_flag_after_an_argument_is_told_where_it_belongs(args: str, flag: str) -> None:
+def test_a_flag_after_an_argument_gets_a_hint_about_its_position(args: str, flag: str) -> None:
     result = CliRunner().invoke(cli, args.split())
     assert result.exit_code == 1
     assert f"{flag} comes after an argument; flags go before" in result.output
@@ -96,13 +96,13 @@ def test_repeated_flags_add_up() -> None:
     assert params["bootstrap_expect"] == 3
 
 
-def test_flags_not_given_are_none_so_that_files_decide() -> None:
+def test_omitted_flags_are_unset_so_that_files_decide() -> None:
     params = agent.make_context("agent", []).params
     assert params["server"] is None
     assert params["http_port"] is None
 
 
-def test_a_command_of_consul_s_that_is_not_here_is_known_by_name() -> None:
+def test_an_unsupported_consul_command_is_recognized_by_name() -> None:
     assert "`consul resource` is not supported: Consul's v2" in CliRunner().invoke(cli, ["resource"]).output
     refused = CliRunner().invoke(cli, ["connect", "proxy", "-sidecar-for=web"])
     assert "`consul connect proxy` is not supported: agents run the sidecars" in refused.output

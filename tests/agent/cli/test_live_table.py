@@ -55,7 +55,7 @@ def press(live: LiveTable, *keys: str) -> bool:
     return all(live.press(key) for key in keys)
 
 
-def test_what_fails_comes_first_and_what_nobody_calls_last(live):
+def test_failing_services_sort_first_and_idle_ones_last(live):
     assert names(live) == ["db", "cron", "api", "web"]
     styles = {line.text.split()[0]: line.style for line in live.lines(120, 20) if line.text}
     assert (styles["db"], styles["cron"], styles["api"], styles["web"]) == ("failing", "warning", "", "faint")
@@ -67,7 +67,7 @@ def test_a_service_is_red_only_if_all_instances_are_critical(critical, level):
     assert services_table(Traffic(60, (), (), ()), overview).rows[0].level == level
 
 
-def test_keys_lead_to_a_service_s_calls_and_back(live):
+def test_keys_open_a_services_calls_and_return(live):
     press(live, "down", "down", "enter")
     assert names(live) == ["api", "web"]
     press(live, "escape")
@@ -79,7 +79,7 @@ def test_keys_lead_to_a_service_s_calls_and_back(live):
     assert not live.press("q")
 
 
-def test_a_filter_is_typed(live):
+def test_typing_filters_the_rows(live):
     press(live, "/", "q", "backspace", "a", "p", "enter")
     assert names(live) == ["api"]
     press(live, "escape")
@@ -88,7 +88,7 @@ def test_a_filter_is_typed(live):
     assert "no rows match the filter" in {line.text for line in live.lines(80, 20)}
 
 
-def test_the_chosen_row_stays_chosen_while_others_move(live):
+def test_the_selected_row_stays_selected_while_others_move(live):
     press(live, "end")
     live.take(Traffic(60, (), EDGES, (ServiceRow(name="web", requests=9, rate=0.1),)), Overview(STATES))
     assert [line.text.split()[0] for line in live.lines(80, 20) if line.style == "selected"] == ["web"]
@@ -96,7 +96,7 @@ def test_the_chosen_row_stays_chosen_while_others_move(live):
 
 @pytest.mark.parametrize("width", [12, 20, 40, 80, 200])
 @pytest.mark.parametrize("height", [6, 12, 60])
-def test_a_screen_of_any_size_is_kept_to(live, width, height):
+def test_the_table_fits_a_screen_of_any_size(live, width, height):
     wide = State("名前が長いサービス" * 30 + "\x1b[31m\u202e", 1, 0, 1, None, "critical\nsecond line")
     live.take(Traffic(60, (), EDGES * 40, SERVICES), Overview((wide, *STATES)))
     for _ in range(3):
@@ -114,7 +114,7 @@ def test_narrow_terminals_lose_columns_from_the_right_and_never_the_name():
     assert fitted(table, rows, 3) == ["FRO", "api", "web", "x"]
 
 
-def test_numbers_say_no_more_than_is_known():
+def test_numbers_are_shown_with_no_false_precision():
     table = services_table(Traffic(60, (), (), SERVICES), Overview(()))
     assert table.rows[0].cells[-1] == "no instance is registered"
     cells = {row.key: row.cells for row in edges_table(Traffic(60, (), EDGES, ())).rows}
@@ -128,7 +128,7 @@ def test_numbers_say_no_more_than_is_known():
     assert [duration(one) for one in (0.84, 34.2, 999.7, 1234.0)] == ["0.8ms", "34ms", "1.0s", "1.2s"]
 
 
-def test_a_called_service_whose_application_does_not_listen_says_so():
+def test_a_called_service_shows_that_its_application_does_not_listen():
     silent = tuple(Silent(name, "n1", "127.0.0.1:80") for name in ("db", "cron", "web"))
     table = services_table(Traffic(60, (), EDGES, SERVICES, silent), Overview(STATES))
     why = {row.key: row.cells[-1] for row in table.rows}
@@ -147,12 +147,12 @@ def test_a_called_service_whose_application_does_not_listen_says_so():
         (10, 1, 5, "1 of 10 fail (50.0% denied)"),
     ],
 )
-def test_denied_calls_are_no_successes_and_are_shown_beside_them(requests, failed, denied, shown):
+def test_denied_calls_are_shown_separately_from_successes(requests, failed, denied, shown):
     table = edges_table(Traffic(60, (), (edge("web", "api", requests, failed, denied=denied),), ()))
     assert table.rows[0].cells[table.headings.index("SUCCESS")] == shown
 
 
-def test_few_failures_are_no_alarm():
+def test_a_few_failures_are_not_highlighted():
     assert Signals(requests=4, failed=4).level == ""
     assert Signals(requests=400, failed=5).level == "warning"
     assert Signals(requests=50, failed=5).level == "failing"

@@ -22,7 +22,7 @@ def run(*arguments):
     return CliRunner().invoke(simulate, list(arguments))
 
 
-def test_a_crash_is_seen_by_all_and_nobody_else_is_accused():
+def test_a_crash_is_seen_by_all_and_no_other_node_is_suspected():
     result = run("-nodes=16", "-crash=2", "-duration=40", "-seed=3", "-format=json")
     report = json.loads(result.output)
     assert 4 <= report["first_detection_median_s"] <= report["convergence_s"] <= 20
@@ -32,7 +32,7 @@ def test_a_crash_is_seen_by_all_and_nobody_else_is_accused():
     assert result.output == run("-nodes=16", "-crash=2", "-duration=40", "-seed=3", "-format=json").output
 
 
-def test_what_did_not_happen_in_time_is_said():
+def test_events_that_did_not_happen_in_time_are_reported():
     assert "not within the simulation" in run("-nodes=16", "-crash=1", "-duration=16").output
 
 
@@ -44,7 +44,7 @@ def test_what_did_not_happen_in_time_is_said():
         (["-duration=10"], "crash happens at 15 s"),
     ],
 )
-def test_impossible_pools_are_refused(flags, reason):
+def test_impossible_pools_are_rejected(flags, reason):
     result = run(*flags)
     assert result.exit_code == 1
     assert reason in result.output

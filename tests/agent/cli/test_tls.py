@@ -25,7 +25,7 @@ def _certificate(name: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate(Path(name).read_bytes())
 
 
-def test_a_server_is_trusted_under_its_names_as_long_as_was_asked(folder: Path) -> None:
+def test_a_server_certificate_has_the_requested_names_and_validity(folder: Path) -> None:
     assert _run("ca", "create") == "==> Saved consul-agent-ca.pem\n==> Saved consul-agent-ca-key.pem\n"
     output = _run("cert", "create", "-server", "-node=n1", "-dc=dc2", "-days=3")
     assert output.endswith("==> Saved dc2-server-consul-0.pem\n==> Saved dc2-server-consul-0-key.pem\n")
@@ -46,7 +46,7 @@ def test_files_are_numbered_and_a_ca_is_never_replaced() -> None:
     assert "dc1-client-consul-1.pem" in _run("cert", "create", "-client")
 
 
-def test_what_is_missing_is_named() -> None:
+def test_missing_inputs_are_named() -> None:
     assert "-server, -client or -cli" in _run("cert", "create", status=1)
     assert "cannot read consul-agent-ca.pem" in _run("cert", "create", "-cli", status=1)
     _run("ca", "create", "-domain=a")

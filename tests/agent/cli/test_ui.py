@@ -16,10 +16,10 @@ def lines(address: str) -> str:
         ("unix:///run/mesh.sock", "8500:/run/mesh.sock", "http://localhost:8500/ui/"),
     ],
 )
-def test_a_page_on_loopback_comes_with_the_tunnel_to_it(address: str, tunnel: str, opened: str) -> None:
+def test_a_web_ui_on_loopback_is_shown_with_a_tunnel_command(address: str, tunnel: str, opened: str) -> None:
     assert f"ssh -N -L {tunnel} ann@10.1.2.3" in lines(address)
     assert opened in lines(address)
 
 
-def test_a_page_that_others_reach_needs_none() -> None:
+def test_a_reachable_web_ui_needs_no_tunnel() -> None:
     assert lines("http://10.1.2.3:8500") == "http://10.1.2.3:8500/ui/"

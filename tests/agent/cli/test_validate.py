@@ -14,7 +14,7 @@ from agent.cli.main import cli
         ('service {\n name = "web"\n prot = 80\n}', 1, "agent.hcl:4: service.prot: unknown key (did you mean port?)"),
     ],
 )
-def test_files_are_checked_to_the_last_service_before_a_missing_data_dir_counts(
+def test_all_files_are_validated_before_a_missing_data_dir_is_reported(
     tmp_path: Path, text: str, status: int, said: str
 ) -> None:
     file = tmp_path / "agent.hcl"

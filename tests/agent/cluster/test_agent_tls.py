@@ -53,7 +53,7 @@ async def require(agent) -> None:
             await trio.sleep(0.05)
 
 
-async def test_a_cluster_closes_and_nobody_in_it_notices():
+async def test_requiring_mtls_interrupts_no_agent():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         await until(lambda: are_certified(client, *cluster.servers()))
@@ -78,7 +78,7 @@ async def test_a_cluster_closes_and_nobody_in_it_notices():
             nursery.cancel_scope.cancel()
 
 
-async def test_a_revoked_machine_is_refused_within_a_second():
+async def test_a_revoked_machine_is_denied_within_a_second():
     async with three_servers() as cluster:
         lost, other = await cluster.start_client("lost"), await cluster.start_client("other")
         await until(lambda: are_certified(lost, other, *cluster.servers()))
@@ -91,7 +91,7 @@ async def test_a_revoked_machine_is_refused_within_a_second():
         assert await other.write(KvSet("k"))
 
 
-async def test_datacenters_introduce_their_agents_before_they_close(monkeypatch):
+async def test_datacenters_exchange_their_agent_cas_before_they_require_mtls(monkeypatch):
     monkeypatch.setattr(trust, "INTRODUCTION_INTERVAL_S", 0.1)
     async with world(expect=1) as here, world(expect=1) as there:
         near = await here.start_server("s1", wan_port=0)
@@ -179,7 +179,7 @@ async def test_a_leader_does_not_revoke_itself():
             await server.backend.ask(AgentTlsCall(RevokeAgent("s1")))
 
 
-async def test_a_closed_cluster_refuses_strangers_for_every_purpose_and_says_why():
+async def test_a_cluster_that_requires_mtls_rejects_unknown_agents_with_the_reason():
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
@@ -192,7 +192,7 @@ async def test_a_closed_cluster_refuses_strangers_for_every_purpose_and_says_why
                 assert re.search(reason, said), (what, purpose, said)
 
 
-async def test_a_client_is_no_server_by_any_certificate(caplog):
+async def test_no_certificate_lets_a_client_act_as_a_server(caplog):
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
@@ -210,7 +210,7 @@ async def test_a_client_is_no_server_by_any_certificate(caplog):
         )
 
 
-async def test_a_server_that_shows_a_clients_certificate_is_not_believed():
+async def test_a_server_with_a_client_certificate_is_not_trusted():
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
@@ -235,7 +235,7 @@ async def test_a_joining_machine_keeps_its_token_from_a_client_that_poses_as_a_s
 
 
 @pytest.mark.parametrize("has_certificate", [False, True])
-async def test_gossip_makes_no_server_of_a_client_or_a_stranger(caplog, has_certificate):
+async def test_gossip_tags_cannot_make_a_client_or_an_outsider_a_server(caplog, has_certificate):
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
@@ -312,7 +312,7 @@ async def test_agents_that_were_off_for_months_come_back_unless_they_were_revoke
         await until(lambda: "gone was revoked: it can rejoin only with a join token" in caplog.text)
 
 
-async def test_who_slept_through_a_rotation_finds_back_and_the_old_root_ends_with_its_certificates(
+async def test_an_agent_that_missed_a_rotation_recovers_and_the_old_root_expires_with_its_certificates(
     tmp_path, monkeypatch
 ):
     async with world(expect=1) as cluster:

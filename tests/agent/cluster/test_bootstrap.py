@@ -28,7 +28,7 @@ def server(name: str, expect: int, cluster: str = "") -> MemberJoined:
         (3, [server("s2", 3, "cluster")], ""),  # whose leader takes this one in
     ],
 )
-async def test_a_server_without_a_cluster_says_after_a_while_what_is_missing(
+async def test_a_server_without_a_cluster_eventually_logs_what_is_missing(
     autojump_clock: trio.testing.MockClock,
     caplog: pytest.LogCaptureFixture,
     expect: int,

@@ -35,7 +35,7 @@ class Client:
         return None if preferred is None else preferred.name
 
 
-async def test_it_stays_with_its_own_servers_also_while_none_of_them_is_there(autojump_clock, caplog):
+async def test_an_agent_stays_with_its_cluster_while_all_its_servers_are_down(autojump_clock, caplog):
     client, own, other = Client(), server("own", "A"), server("other", "B")
     client.hear(MemberJoined(own))
     assert client.asks() == "own"
@@ -50,7 +50,7 @@ async def test_it_stays_with_its_own_servers_also_while_none_of_them_is_there(au
     assert client.asks() == "other"
 
 
-async def test_the_cluster_that_took_the_place_of_its_own_is_its_own(autojump_clock, caplog):
+async def test_an_agent_follows_a_cluster_that_replaces_its_own(autojump_clock, caplog):
     client, old, new = Client(), server("5fe1", "A"), server("90ab", "B")
     client.hear(MemberJoined(old))
     assert client.asks() == "5fe1"
@@ -69,7 +69,7 @@ async def test_a_rebuilt_server_with_a_new_cluster_is_followed(autojump_clock):
     assert client.asks() == "s1"
 
 
-async def test_it_knows_its_own_after_a_restart(autojump_clock, tmp_path, nursery):
+async def test_the_pinned_cluster_survives_a_restart(autojump_clock, tmp_path, nursery):
     first = Client(str(tmp_path))
     nursery.start_soon(first.allegiance.run)
     await trio.testing.wait_all_tasks_blocked()

@@ -11,7 +11,7 @@ from mesh.model.formats import LEVEL
 from tests.support.agents.clusters import until, world
 
 
-async def test_what_every_server_knows_comes_into_force_and_an_older_version_refuses_the_folder(tmp_path):
+async def test_a_format_that_all_servers_support_takes_effect_and_an_older_version_rejects_the_data_dir(tmp_path):
     async with world() as cluster:
         for name in ("s1", "s2", "s3"):
             (tmp_path / name).mkdir()
@@ -20,7 +20,7 @@ async def test_what_every_server_knows_comes_into_force_and_an_older_version_ref
         await until(lambda: json.loads((tmp_path / "s2/raft/origin.json").read_bytes())["format"] == 1 + LEVEL)
 
 
-async def test_nothing_new_is_written_while_one_server_does_not_know_it(monkeypatch: pytest.MonkeyPatch):
+async def test_no_new_format_is_written_until_all_servers_support_it(monkeypatch: pytest.MonkeyPatch):
     newer = FormatsBegin(1)  # any command that the first release does not have
     async with world(expect=2) as cluster:
         monkeypatch.setattr(membership, "LEVEL", 0)
@@ -37,7 +37,7 @@ async def test_nothing_new_is_written_while_one_server_does_not_know_it(monkeypa
         assert old.cluster.store.formats == 0
 
 
-async def test_an_older_server_is_not_taken_in_once_the_log_holds_what_it_would_lose(
+async def test_an_older_server_cannot_join_once_the_log_has_newer_formats(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     async with world(expect=1) as cluster:

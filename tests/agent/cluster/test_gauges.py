@@ -17,7 +17,7 @@ from mesh.traffic.credentials import CredentialRef
 from tests.support.agents.clusters import until, world
 
 
-async def test_process_members_and_state_are_shown():
+async def test_process_member_and_state_gauges_are_reported():
     metrics, store = Metrics(lambda: 0.0), Store()
     add_process_gauges(metrics)
     members = [

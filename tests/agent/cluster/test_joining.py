@@ -55,7 +55,7 @@ async def join(config: AgentConfig) -> AgentConfig:
         return await joined_by_token(config, Runtime())
 
 
-async def test_a_token_lets_a_machine_in_and_tells_it_whom_to_join(tmp_path):
+async def test_a_join_token_admits_a_machine_and_gives_it_the_join_addresses(tmp_path):
     async with world(expect=1) as cluster:
         server = await closed(cluster)
         config = machine(await token_of(server), data_dir=str(tmp_path))
@@ -124,7 +124,7 @@ async def test_the_joins_of_other_hosts_do_not_end_a_joining_hosts_connection(mo
         assert uses_left(server) == 0
 
 
-async def test_a_token_for_one_machine_lets_one_of_many_in():
+async def test_a_single_use_token_admits_one_of_many_machines():
     async with world(expect=1) as cluster:
         server = await closed(cluster)
         token = await token_of(server)
@@ -151,7 +151,7 @@ async def test_a_token_for_one_machine_lets_one_of_many_in():
         ({"ttl_s": -1.0}, {}, "has expired"),
     ],
 )
-async def test_a_token_holds_for_what_it_was_made_for(limits, changes, reason):
+async def test_a_token_is_valid_only_for_its_intended_use(limits, changes, reason):
     async with world(expect=1) as cluster:
         token = await token_of(await closed(cluster), **limits)
         with pytest.raises(ConfigError) as refused:
@@ -184,7 +184,7 @@ async def test_a_server_of_another_cluster_never_sees_the_secret(monkeypatch, ca
         assert {type(CALLS.decode(body)) for body in heard} == {TrustCall}
 
 
-async def test_a_token_for_one_machine_lets_one_in_while_leaders_change():
+async def test_a_single_use_token_admits_one_machine_during_leader_changes():
     async with three_servers() as cluster:
         leader = await cluster.wait_for_leader()
         await until(lambda: all(server.cluster.port.shown.is_certified for server in cluster.servers()))
@@ -210,12 +210,12 @@ async def test_a_token_for_one_machine_lets_one_in_while_leaders_change():
 
 
 @pytest.mark.parametrize("text", ["mesh1.client.x", "mesh1.client.", "x" * 5000, "mesh2.client.a.b.c@1:2", "a b\nc"])
-def test_what_is_no_token_is_refused_with_the_command_that_makes_one(text):
+def test_an_invalid_token_is_rejected_with_the_command_that_creates_one(text):
     with pytest.raises(ConfigError, match="mesh join-token create"):
         parse_join_token(text)
 
 
-def test_a_token_may_be_broken_over_lines_as_terminals_do():
+def test_a_token_may_contain_line_breaks():
     token = f"mesh1.client.{'p' * 22}.0123abcd.{'0' * 32}@10.0.0.1:8300,[fd00::1]:8300"
     assert parse_join_token(f" {token[:40]}\n{token[40:]}\n") == parse_join_token(token)
     assert parse_join_token(token).servers == (("10.0.0.1", 8300), ("fd00::1", 8300))

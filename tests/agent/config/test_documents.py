@@ -87,7 +87,7 @@ def facts(config: AgentConfig) -> tuple[object, ...]:
     return config.node_name, config.retry_join, config.ports, config.data_dir.strip(), config.node_meta, services
 
 
-def test_all_formats_say_the_same(tmp_path: Path) -> None:
+def test_all_formats_load_the_same_configuration(tmp_path: Path) -> None:
     configs = [load({}, [written(tmp_path, f"a.{suffix}", text)]) for suffix, text in SAME.items()]
     expected = facts(configs[0])
     assert expected[0] == "n1"
@@ -97,7 +97,9 @@ def test_all_formats_say_the_same(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
 @pytest.mark.parametrize("line_end", ["\r\n", "\r"])
-def test_files_say_the_same_however_they_were_saved(encoding: str, line_end: str, tmp_path: Path) -> None:
+def test_encodings_and_line_endings_do_not_change_the_configuration(
+    encoding: str, line_end: str, tmp_path: Path
+) -> None:
     script = """check {
   name = "up"
   args = ["sh", "-c", <<EOF
@@ -117,7 +119,7 @@ EOF
     assert check.script_args[2] == "curl localhost\nexit $?\n"
 
 
-def test_a_file_of_hcl_may_hold_json(tmp_path: Path) -> None:
+def test_an_hcl_file_may_contain_json(tmp_path: Path) -> None:
     assert facts(load({}, [written(tmp_path, "a.hcl", SAME["json"])])) == facts(
         load({}, [written(tmp_path, "b.json", SAME["json"])])
     )
@@ -132,13 +134,13 @@ def test_a_heredoc_loses_its_anchors_indentation_as_in_consul() -> None:
     assert parse_hcl("a = <<X\n  one\n  X\n") == {"a": "  one\n"}
 
 
-def test_yaml_merges_mappings_and_the_nearer_member_counts(tmp_path: Path) -> None:
+def test_yaml_merge_keys_prefer_the_closer_mapping(tmp_path: Path) -> None:
     text = "data_dir: /d\nbind_addr: 127.0.0.1\nports:\n  <<: [{http: 1, dns: 2}, {http: 5, server: 4}]\n  dns: 3"
     ports = load({}, [written(tmp_path, "a.yaml", text)]).ports
     assert (ports.http, ports.dns, ports.server) == (1, 3, 4)
 
 
-def test_a_yaml_number_where_a_text_belongs_is_refused_unless_it_reads_the_same(tmp_path: Path) -> None:
+def test_a_yaml_number_in_place_of_a_string_is_rejected_unless_it_is_lossless(tmp_path: Path) -> None:
     """`1.10` is the number 1.1 there, and `on` is true."""
     entry = "config_entries: {bootstrap: [{kind: service-defaults, name: web, meta: {release: %s}}]}"
     problem = """1 error(s) decoding: * 'Meta[release]' must be a string: write "%s" in quotes"""
@@ -152,7 +154,7 @@ def test_a_yaml_number_where_a_text_belongs_is_refused_unless_it_reads_the_same(
     )
 
 
-def test_what_a_folder_holds_besides_is_named(tmp_path: Path) -> None:
+def test_ignored_files_in_a_folder_are_named(tmp_path: Path) -> None:
     for name in ("a.hcl", "b.conf", ".b.conf.swp"):
         written(tmp_path, name, "")
     with collected(lenient=False) as notices:
@@ -163,7 +165,7 @@ def test_what_a_folder_holds_besides_is_named(tmp_path: Path) -> None:
     ]
 
 
-def test_durations_without_a_unit_are_refused_except_in_files_of_an_earlier_release(tmp_path: Path) -> None:
+def test_durations_without_a_unit_are_rejected_except_in_files_of_an_earlier_release(tmp_path: Path) -> None:
     path = written(
         tmp_path, "a.hcl", '''data_dir = "/d"
         dns_config { node_ttl = 5 }
@@ -199,7 +201,7 @@ def test_a_folder_is_read_by_name_whatever_the_formats(tmp_path: Path) -> None:
         load({}, [tmp_path / "c.conf"], format_name="toml")
 
 
-def test_pieces_of_hcl_come_last(tmp_path: Path) -> None:
+def test_inline_hcl_is_applied_last(tmp_path: Path) -> None:
     path = written(tmp_path, "a.hcl", 'data_dir = "/d"')
     config = load({"node": "flag", "bind": "127.0.0.1"}, [path], fragments=['node_name = "x"', "ports { http = 7 }"])
     assert (config.node_name, config.ports.http) == ("x", 7)
@@ -243,11 +245,11 @@ def test_pieces_of_hcl_come_last(tmp_path: Path) -> None:
         ("a.toml", "a = ", "a.toml: not valid TOML: Invalid value (at end of document)"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_named_with_its_line(name: str, text: str, problem: str, tmp_path: Path) -> None:
+def test_an_error_names_its_line(name: str, text: str, problem: str, tmp_path: Path) -> None:
     assert refusal(written(tmp_path, name, text)) == problem
 
 
-def test_two_services_of_one_id_are_told_apart_or_refused(tmp_path: Path) -> None:
+def test_two_services_with_one_id_are_distinguished_or_rejected(tmp_path: Path) -> None:
     """Else the second would take the place of the first."""
     text = 'service {\n name = "web"\n port = 80\n}\nservice {\n name = "web"\n port = 81\n}'
     assert refusal(written(tmp_path, "a.hcl", text)) == (
@@ -267,19 +269,19 @@ def test_a_check_of_a_service_that_the_files_do_not_have_is_noted(tmp_path: Path
     assert notices == [f"{tmp_path}/a.hcl:2: check: no service of these files has the ID wbe; did you mean web?"]
 
 
-def test_aliases_that_stand_for_more_than_memory_holds_are_refused(tmp_path: Path) -> None:
+def test_excessive_alias_expansion_is_rejected(tmp_path: Path) -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
     assert "more than 1000000 values" in refusal(written(tmp_path, "a.yaml", "\n".join(lines)))
 
 
 @pytest.mark.parametrize("text", ["a = " + "[" * 100_000, "a {" * 100_000, 'a "b" ' * 100_000])
-def test_hcl_is_not_nested_without_end(text: str) -> None:
+def test_hcl_nesting_is_limited(text: str) -> None:
     with pytest.raises(MalformedHcl):
         parse_hcl(text)
 
 
-def test_hcl_texts_keep_what_templates_hold() -> None:
+def test_hcl_strings_keep_template_syntax() -> None:
     found = parse_hcl(r'a = "{{ GetInterfaceIP \"eth0\" }}" b = "${f("x")}" c = "\u00e9\t" d = -1.5e1 e = 010')
     assert found == {"a": '{{ GetInterfaceIP "eth0" }}', "b": '${f("x")}', "c": "é\t", "d": -15.0, "e": 8}
     assert parse_hcl('service "web" { port = 1 }') == {"service": {"web": {"port": 1}}}
@@ -288,7 +290,7 @@ def test_hcl_texts_keep_what_templates_hold() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet='ab1 ={}[]",\\\n$<-#/*.', max_size=40))
-def test_any_text_is_hcl_or_says_where_it_is_not(text: str) -> None:
+def test_any_text_parses_as_hcl_or_gives_an_error_position(text: str) -> None:
     problem = " at line "
     try:
         parse_hcl(text)

@@ -12,7 +12,7 @@ def new_uuid() -> str:
     return str(uuid.uuid4())
 
 
-def test_node_id_is_made_once_and_kept(tmp_path: Path) -> None:
+def test_the_node_id_is_generated_once_and_stored(tmp_path: Path) -> None:
     config = AgentConfig(node_name="n", data_dir=str(tmp_path))
     first = node_id(config, new_uuid)
     assert node_id(config, new_uuid) == first
@@ -32,7 +32,7 @@ def test_a_damaged_node_id_names_the_file(tmp_path: Path) -> None:
         node_id(AgentConfig(node_name="n", data_dir=str(tmp_path)), new_uuid)
 
 
-def test_the_data_dir_is_made_private_or_named(tmp_path: Path) -> None:
+def test_the_data_dir_is_made_private_or_reported(tmp_path: Path) -> None:
     target = tmp_path / "a" / "b"
     prepare_data_dir(AgentConfig(node_name="n", data_dir=str(target)))
     assert target.stat().st_mode & 0o777 == 0o700

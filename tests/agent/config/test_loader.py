@@ -45,14 +45,14 @@ def test_defaults_are_consuls(tmp_path: Path) -> None:
     assert config.advertise_address == "10.1.2.3"
 
 
-def test_virtual_ips_have_a_network_with_room(tmp_path: Path) -> None:
+def test_the_virtual_ip_network_must_be_large_enough(tmp_path: Path) -> None:
     assert loaded({}, tmp_path).virtual_network == "240.0.0.0/4"
     assert loaded({"connect": {"virtual_ip_cidr_v4": "10.8.0.0/16"}}, tmp_path).virtual_network == "10.8.0.0/16"
     for wrong in ("10.8.0.0/28", "10.8.0.1/16", "fd00::/64", "x"):
         assert "not an IPv4 network with at least 256" in refusal({"connect": {"virtual_ip_cidr_v4": wrong}}, tmp_path)
 
 
-def test_ca_of_a_new_cluster_is_as_configured(tmp_path: Path) -> None:
+def test_the_ca_of_a_new_cluster_follows_the_configuration(tmp_path: Path) -> None:
     given = {"ca_provider": "consul", "ca_config": {"leaf_cert_ttl": "24h", "PrivateKeyBits": 384}}
     settings = {"LeafCertTTL": "24h", "IntermediateCertTTL": "8760h", "RootCertTTL": "87600h", "PrivateKeyBits": 384}
     assert loaded({"connect": given}, tmp_path).ca.settings == settings
@@ -67,7 +67,7 @@ def test_ca_of_a_new_cluster_is_as_configured(tmp_path: Path) -> None:
         assert text in refusal({"connect": connect}, tmp_path)
 
 
-def test_certificates_are_for_the_server_port_where_something_says_so(tmp_path: Path) -> None:
+def test_certificates_apply_to_the_server_port_only_if_configured(tmp_path: Path) -> None:
     files = {"ca_file": "ca.pem", "cert_file": "c.pem", "key_file": "k.pem"}
     checks = {"verify_incoming": True, "verify_outgoing": True, "verify_server_hostname": True}
     assert loaded({"tls": {"defaults": files}}, tmp_path).tls_internal_rpc == RpcTls()
@@ -77,7 +77,7 @@ def test_certificates_are_for_the_server_port_where_something_says_so(tmp_path: 
     assert loaded(files | checks, tmp_path).tls_internal_rpc == wanted  # as before Consul 1.12
 
 
-def test_the_https_listener_takes_from_the_tls_defaults_what_it_does_not_say(tmp_path: Path) -> None:
+def test_the_https_listener_inherits_unset_values_from_the_tls_defaults(tmp_path: Path) -> None:
     own = {"cert_file": "own.pem", "key_file": "own-key.pem", "verify_incoming": True}
     common = {"cert_file": "all.pem", "key_file": "all-key.pem", "ca_file": "ca.pem", "verify_outgoing": False}
     for tls in ({"defaults": common, "https": own}, {"https": own, "defaults": common}):
@@ -143,7 +143,7 @@ def test_every_supported_key_reaches_the_configuration(tmp_path: Path) -> None:
     assert b"kkkk" not in repr(config).encode()
 
 
-def test_later_scalars_win_lists_append_and_flags_win_or_come_first(tmp_path: Path) -> None:
+def test_later_scalars_win_lists_append_and_flags_take_precedence(tmp_path: Path) -> None:
     folder = tmp_path / "conf.d"
     (folder / "inner").mkdir(parents=True)
     (folder / "inner" / "c.json").write_text('{"node_name": "never-read"}')
@@ -169,7 +169,7 @@ def test_dev_is_a_single_in_memory_server_and_still_takes_settings(tmp_path: Pat
     assert config.raft.election_timeout_s < 0.5
 
 
-def test_what_tools_make_of_hcl_is_read_as_consul_reads_it(tmp_path: Path) -> None:
+def test_hcl_converted_by_tools_is_read_as_in_consul(tmp_path: Path) -> None:
     config = loaded(
         {
             "node_name": ["  web-1\n"], "ports": [{"http": 85e2}], "client_addr": "[::]",
@@ -206,7 +206,7 @@ def test_settings_for_acls_are_read_while_acls_are_off(tmp_path: Path) -> None:
     assert loaded({"acl": acl, "primary_datacenter": "dc1"}, tmp_path).datacenter == "dc1"
 
 
-def test_the_older_names_of_tokens_mean_the_same(tmp_path: Path) -> None:
+def test_the_older_token_names_are_aliases(tmp_path: Path) -> None:
     acl = loaded(
         {"acl": {"enabled": True, "tokens": {"master": "m", "agent_master": "r", "agent": " a\n"}}}, tmp_path
     ).acl
@@ -323,17 +323,17 @@ def test_bootstrap_means_one_expected_server(tmp_path: Path) -> None:
         ([], "agent.json: not a JSON object"),
     ],
 )  # fmt: skip
-def test_a_bad_value_is_one_line_naming_file_and_key(tree: object, text: str, tmp_path: Path) -> None:
+def test_a_bad_value_gives_a_one_line_error_with_its_file_and_key(tree: object, text: str, tmp_path: Path) -> None:
     assert refusal(tree, tmp_path) == text
 
 
-def test_an_empty_gossip_key_is_said(tmp_path: Path) -> None:
+def test_an_empty_gossip_key_is_reported(tmp_path: Path) -> None:
     with collected(lenient=False) as notices:
         assert loaded({"encrypt": ""}, tmp_path).gossip_key == b""
     assert "gossip is not encrypted" in notices[0]
 
 
-def test_what_kits_for_tests_send_starts_an_agent(tmp_path: Path) -> None:
+def test_the_configuration_of_consuls_test_kits_starts_an_agent(tmp_path: Path) -> None:
     """An HTTPS port without a certificate, as Consul's own kit has it."""
     tree = {"segments": None, "ports": {"https": 8501}, "peering": {"enabled": True}, "version": "1.21.0"}
     with collected(lenient=True) as notices:
@@ -348,7 +348,7 @@ def test_a_bad_flag_is_named(tmp_path: Path) -> None:
     assert refusal({}, tmp_path, frobnicate="x") == "flag -frobnicate: unknown flag"
 
 
-def test_what_one_flag_alone_cannot_tell_is_refused() -> None:
+def test_an_incomplete_flag_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"flag -data-dir: .*\.py is not a directory"):
         load({"bind": "127.0.0.1", "data-dir": __file__})
     with pytest.raises(ConfigError, match=r"flag -bootstrap-expect: cannot be greater than 1 with -dev"):
@@ -395,16 +395,16 @@ def test_any_values_load_or_give_a_config_error_of_one_line(tmp_path: Path, flat
 
 
 @pytest.mark.parametrize("text", ["/mesh/page/", "mesh/page", "/mesh/page"])
-def test_the_web_page_has_a_path_however_it_is_written(tmp_path: Path, text: str) -> None:
+def test_the_web_ui_path_is_normalized(tmp_path: Path, text: str) -> None:
     assert loaded({"ui_config": {"content_path": text}}, tmp_path).ui.content_path == "/mesh/page/"
 
 
 @pytest.mark.parametrize("text", ["", "/", "/v1/", "v1/ui", "/a b/", "/a/../b/", "/<b>/"])
-def test_the_web_page_has_a_path_of_its_own(tmp_path: Path, text: str) -> None:
+def test_the_web_ui_path_cannot_overlap_the_api(tmp_path: Path, text: str) -> None:
     assert "must be a path of letters" in refusal({"ui_config": {"content_path": text}}, tmp_path)
 
 
-def test_no_key_is_both_supported_and_not_and_every_flag_sets_a_key() -> None:
+def test_no_key_is_both_supported_and_unsupported_and_every_flag_sets_a_key() -> None:
     assert not (NOT_SUPPORTED_YET | ENTERPRISE) & set(KEYS)
     assert not [flag.name for flag in FLAGS if flag.key not in KEYS]
 
@@ -418,7 +418,7 @@ def test_bad_metadata_is_described(meta: dict[str, str]) -> None:
     assert not meta_problem({"k" * 128: "v" * 512})
 
 
-def test_an_address_to_advertise_is_never_loopback() -> None:
+def test_the_advertise_address_is_never_loopback() -> None:
     try:
         address = advertised_address()
     except ConfigError:

@@ -40,7 +40,7 @@ HOST = (
         ('{{ GetAllInterfaces | sort "name" | unique "name" | join "name" " " }}', "eth0 eth1 eth2 eth3 eth4 lo"),
     ],
 )  # fmt: skip
-def test_templates_are_filled_in(template: str, text: str) -> None:
+def test_address_templates_are_evaluated(template: str, text: str) -> None:
     assert expand(template, lambda: HOST) == text
 
 
@@ -60,13 +60,13 @@ def test_templates_are_filled_in(template: str, text: str) -> None:
         ('{{ GetInterfaceIP "eth0 }}', "cannot parse"),
     ],
 )
-def test_what_is_wrong_with_a_template_is_said(template: str, problem: str) -> None:
+def test_an_invalid_template_is_reported(template: str, problem: str) -> None:
     with pytest.raises(ConfigError) as caught:
         expand(template, lambda: HOST)
     assert problem in str(caught.value)
 
 
-def test_templates_stand_wherever_addresses_do(tmp_path: Path) -> None:
+def test_templates_are_accepted_in_every_address_setting(tmp_path: Path) -> None:
     path = tmp_path / "a.hcl"
     path.write_text("""
         data_dir = "/d"
@@ -83,6 +83,6 @@ def test_templates_stand_wherever_addresses_do(tmp_path: Path) -> None:
         load({}, [path], find_interfaces=lambda: HOST)
 
 
-def test_the_kernel_tells_this_hosts_addresses() -> None:
+def test_host_addresses_are_read_from_the_kernel() -> None:
     loopback = [one for one in interface_addresses() if "loopback" in one.flags]
     assert "127.0.0.1/8" in {str(one.ip) for one in loopback}

@@ -32,7 +32,7 @@ def reset(stream):
     stream.socket.close()
 
 
-async def test_a_client_that_resets_behind_each_byte_of_its_request_leaves_nothing(autojump_clock, world_of, nursery):
+async def test_a_client_reset_after_any_request_byte_leaks_nothing(autojump_clock, world_of, nursery):
     world = world_of()
 
     async def application():
@@ -50,7 +50,7 @@ async def test_a_client_that_resets_behind_each_byte_of_its_request_leaves_nothi
 
 
 @pytest.mark.parametrize("who", ["application", "client"])
-async def test_a_reset_behind_each_byte_of_a_response_leaves_nothing(autojump_clock, world_of, who):
+async def test_a_reset_after_any_response_byte_leaks_nothing(autojump_clock, world_of, who):
     world = world_of()
     for end in range(len(RESPONSE)):
         client = await world.connect()
@@ -84,7 +84,7 @@ async def say_until_nobody_listens(world, stream, data):
             assert buffered_bytes(world) <= BUFFERED_BYTES_MAX
 
 
-async def test_a_client_that_never_reads_stops_the_application_and_is_cut_in_the_end(autojump_clock, world_of):
+async def test_a_client_that_never_reads_causes_backpressure_and_is_eventually_closed(autojump_clock, world_of):
     world = world_of()
     client = await world.connect()
     client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -101,7 +101,7 @@ async def test_a_client_that_never_reads_stops_the_application_and_is_cut_in_the
     await at_rest(world)
 
 
-async def test_an_application_that_never_reads_stops_an_endless_upload_and_is_given_up(autojump_clock, world_of):
+async def test_an_application_that_never_reads_stops_an_endless_upload_and_times_out(autojump_clock, world_of):
     autojump_clock.autojump_threshold = 0.002  # s: a busy kernel may carry bytes for so long, which is no silence
     world = world_of()
     client = await world.connect()
@@ -117,7 +117,7 @@ async def test_an_application_that_never_reads_stops_an_endless_upload_and_is_gi
     await at_rest(world)
 
 
-async def test_what_follows_a_refused_request_is_not_read_for_ever(autojump_clock, world_of):
+async def test_input_after_a_rejected_request_is_read_only_up_to_a_limit(autojump_clock, world_of):
     world = world_of()
     client = await world.connect()
     await client.send_all(b"nonsense\r\n\r\n")
@@ -129,7 +129,7 @@ async def test_what_follows_a_refused_request_is_not_read_for_ever(autojump_cloc
     await at_rest(world)
 
 
-async def test_pipelined_requests_wait_for_each_other_and_are_all_answered(autojump_clock, world_of, nursery):
+async def test_pipelined_requests_run_in_order_and_all_get_responses(autojump_clock, world_of, nursery):
     world = world_of()
     client = await world.connect()
     nursery.start_soon(client.send_all, GET * PIPELINED)
@@ -159,7 +159,7 @@ async def test_pipelined_requests_wait_for_each_other_and_are_all_answered(autoj
         (GET[:-2] + b"x: y\r\n" * 101, b"\r\n", b"431", "DPE"),
     ],
 )
-async def test_what_is_too_slow_or_too_large_is_answered_and_cut(
+async def test_slow_or_oversized_requests_get_an_error_and_are_closed(
     autojump_clock, world_of, opening, drip, status, flags
 ):
     world = world_of()
@@ -184,7 +184,7 @@ async def test_what_is_too_slow_or_too_large_is_answered_and_cut(
     await at_rest(world)
 
 
-async def test_what_is_sent_behind_an_upgrade_is_held_within_a_limit(autojump_clock, world_of):
+async def test_bytes_after_an_upgrade_request_are_buffered_up_to_a_limit(autojump_clock, world_of):
     world = world_of()
     client = await world.connect()
     await client.send_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")

@@ -44,7 +44,7 @@ def configured(pair, hops, log, *, of_sidecar=None, **fields):
     return config, pair.worker.configure(config)
 
 
-def test_json_lines_of_a_request_and_of_its_connections(pair, tmp_path):
+def test_requests_and_connections_are_logged_as_json_lines(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
     path = tmp_path / "access.json"
@@ -66,7 +66,7 @@ def test_json_lines_of_a_request_and_of_its_connections(pair, tmp_path):
     assert line["connection"] > 0
 
 
-def test_a_tcp_connection_has_a_line_when_it_ends_and_says_why_policy_refused_it(pair, tmp_path):
+def test_a_tcp_connection_is_logged_at_its_end_with_the_reason_for_a_denial(pair, tmp_path):
     hops = pair.hops(protocol="tcp", default_allow=False)
     path = tmp_path / "tcp.log"
     layout = "%SOURCE_SERVICE% %BYTES_RECEIVED% %BYTES_SENT% %UPSTREAM_HOST% %CONNECTION_TERMINATION_DETAILS%"
@@ -105,7 +105,7 @@ def test_a_tcp_connection_has_a_line_when_it_ends_and_says_why_policy_refused_it
     ]
 
 
-def test_malformed_input_has_a_line(pair, tmp_path):
+def test_malformed_input_is_logged(pair, tmp_path):
     hops = pair.hops()
     path = tmp_path / "access.log"
     config, reply = configured(
@@ -118,7 +118,7 @@ def test_malformed_input_has_a_line(pair, tmp_path):
     assert until(lambda: path.exists() and path.read_text()) == "- 400 DPE\n"
 
 
-def test_a_bad_format_is_refused_and_the_log_before_it_stays(pair, tmp_path):
+def test_an_invalid_format_is_rejected_and_the_previous_log_stays(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
     path = tmp_path / "access.log"
@@ -135,7 +135,7 @@ def test_a_bad_format_is_refused_and_the_log_before_it_stays(pair, tmp_path):
     assert until(lambda: path.read_text()) == "HTTP/1.1\n"
 
 
-def test_a_log_that_cannot_be_written_costs_no_request_and_is_named(pair, tmp_path):
+def test_an_unwritable_log_fails_no_request_and_is_reported(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
     path = tmp_path / "missing" / "access.log"
@@ -163,7 +163,7 @@ def test_a_log_that_cannot_be_written_costs_no_request_and_is_named(pair, tmp_pa
     assert "no collector is configured" in until(problems)[0]
 
 
-def test_a_renamed_file_is_opened_anew_and_sigusr1_does_so_at_once(pair, tmp_path):
+def test_a_renamed_file_is_reopened_and_sigusr1_reopens_it_immediately(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
     path = tmp_path / "access.log"
@@ -202,7 +202,7 @@ def test_a_file_that_was_moved_away_is_noticed_without_a_signal(tmp_path, monkey
     assert file.dropped == 1
 
 
-def test_a_reader_that_stalls_costs_lines_and_never_time(tmp_path):
+def test_a_stalled_reader_drops_lines_and_never_blocks(tmp_path):
     path = tmp_path / "pipe"
     os.mkfifo(path)
     file = LineFile(str(path))
@@ -222,7 +222,7 @@ def test_a_reader_that_stalls_costs_lines_and_never_time(tmp_path):
         os.close(reader)
 
 
-def test_workers_that_share_a_pipe_do_not_write_into_each_other_s_lines(tmp_path):
+def test_workers_that_share_a_pipe_do_not_write_into_each_others_lines(tmp_path):
     path = tmp_path / "pipe"
     os.mkfifo(path)
     reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -264,7 +264,7 @@ def test_a_full_pipe_is_waited_for_by_a_process_with_thousands_of_connections(tm
     assert file.dropped == 0
 
 
-def test_half_a_line_does_not_spoil_the_next_one(tmp_path, monkeypatch):
+def test_a_partial_line_does_not_corrupt_the_next_one(tmp_path, monkeypatch):
     monkeypatch.setattr("agent.dataplane.telemetry.log_files.RENAMED_CHECK_S", 0.0)
     path = tmp_path / "pipe"  # one that holds less than a line, and whose reader leaves, is like a disk that is full
     os.mkfifo(path)
@@ -347,7 +347,7 @@ def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector):
     assert abs(records[0].time_unix_nano / 1e9 - time.time()) < 60
 
 
-def test_a_collector_that_is_away_for_a_moment_gets_everything(collector, monkeypatch):
+def test_a_collector_that_is_briefly_down_gets_every_entry(collector, monkeypatch):
     monkeypatch.setattr("agent.dataplane.telemetry.otlp.RETRY_S", 0.001)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "X-Key=a%20b,,bad")
     endpoint, received, statuses = collector
@@ -364,7 +364,7 @@ def test_a_collector_that_is_away_for_a_moment_gets_everything(collector, monkey
     assert received[0][1]["x-key"] == "a b"
 
 
-def test_a_collector_that_does_not_keep_up_costs_entries(monkeypatch):
+def test_entries_are_dropped_when_a_collector_is_too_slow(monkeypatch):
     monkeypatch.setattr("agent.dataplane.telemetry.otlp.RETRIES", 0)
     started, go_on = threading.Event(), threading.Event()
 
@@ -404,7 +404,7 @@ def test_logs_share_files_and_an_abandoned_configuration_leaves_nothing(tmp_path
     assert logs.dropped == 0
 
 
-def test_only_some_statuses_and_sides_may_be_logged(pair, tmp_path):
+def test_logs_can_be_filtered_by_status_and_direction(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
     path = tmp_path / "access.log"

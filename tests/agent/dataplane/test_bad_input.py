@@ -32,7 +32,7 @@ def connect(hops, port):
     return sock
 
 
-def test_random_bytes_at_both_listeners(pair):
+def test_both_listeners_survive_random_bytes(pair):
     hops = pair.hops()
     rng = random.Random(4)
     app = assert_serving(hops)
@@ -67,7 +67,7 @@ def test_random_bytes_at_both_listeners(pair):
         (b"GET / HTTP/1.1\r\nHost: a\r\n" + b"a: b\r\n" * 101 + b"\r\n", b"431"),
     ],
 )
-def test_malformed_requests_are_answered_and_closed(pair, request_bytes, status):
+def test_malformed_requests_get_an_error_and_are_closed(pair, request_bytes, status):
     hops = pair.hops()
     client = hops.client()
     client.send(request_bytes)
@@ -77,7 +77,7 @@ def test_malformed_requests_are_answered_and_closed(pair, request_bytes, status)
     assert client.at_end()
 
 
-def test_a_client_that_resets_after_each_byte_of_its_request(pair):
+def test_the_proxy_survives_a_client_reset_after_each_request_byte(pair):
     hops = pair.hops()
     hops.serve()
     request = b"POST / HTTP/1.1\r\nHost: api\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"
@@ -90,7 +90,7 @@ def test_a_client_that_resets_after_each_byte_of_its_request(pair):
     assert client.read_message()[1] == b"ok"
 
 
-def test_an_application_that_resets_after_each_byte_of_its_response(pair):
+def test_the_proxy_survives_an_application_reset_after_each_response_byte(pair):
     hops = pair.hops()
     response = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc"
     for end in range(len(response)):
@@ -122,7 +122,7 @@ def test_a_flood_of_silent_connections_stops_at_the_cap_and_leaves_room_for_othe
         sock.close()
 
 
-def test_refused_clients_that_are_slow_to_leave_keep_nobody_out(pair):
+def test_rejected_clients_that_close_slowly_block_no_other_client(pair):
     hops = pair.hops(connections_max=2)
     hops.serve()
     for _ in range(4):
@@ -134,7 +134,7 @@ def test_refused_clients_that_are_slow_to_leave_keep_nobody_out(pair):
     assert client.read_message()[0].startswith(b"HTTP/1.1 200 ")
 
 
-def test_one_byte_at_a_time(pair):
+def test_requests_work_when_sent_one_byte_at_a_time(pair):
     hops = pair.hops()
     client = hops.client()
     request = b"POST / HTTP/1.1\r\nHost: api\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"

@@ -132,9 +132,9 @@ def run_chaos(pair, protocol, *, clients, visits, seed):
     assert all(value >= 0 for value in counters.values())
 
 
-def test_http_chaos(pair):
+def test_http_traffic_survives_random_faults(pair):
     run_chaos(pair, "http", clients=8, visits=25, seed=11)
 
 
-def test_tcp_chaos(pair):
+def test_tcp_traffic_survives_random_faults(pair):
     run_chaos(pair, "tcp", clients=8, visits=20, seed=12)

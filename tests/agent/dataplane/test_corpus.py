@@ -78,7 +78,7 @@ def identify(rows):
     return [f"{row[0]} {row[1]}" for row in rows]
 
 
-def test_the_corpus_is_whole():
+def test_the_corpus_is_complete():
     covered = {row[0] for row in (*REFUSED, *ACCEPTED, *RESPONSES)}
     elsewhere = {42, 52, 53, 58, 63}
     assert set(range(1, 65)) - covered == elsewhere
@@ -89,7 +89,7 @@ def test_the_corpus_is_whole():
 
 @pytest.mark.parametrize("listener", LISTENERS)
 @pytest.mark.parametrize("row", REFUSED, ids=identify(REFUSED))
-def test_refused(world, row, listener):
+def test_invalid_corpus_requests_are_rejected(world, row, listener):
     _, _, data, statuses = row
     client = world.client(listener)
     with contextlib.suppress(ConnectionError):  # a refusal may come before everything is sent
@@ -109,7 +109,7 @@ def test_refused(world, row, listener):
 
 @pytest.mark.parametrize("listener", LISTENERS)
 @pytest.mark.parametrize("row", ACCEPTED, ids=identify(ACCEPTED))
-def test_accepted(world, row, listener):
+def test_valid_corpus_requests_are_accepted(world, row, listener):
     _, _, data, expected = row
     client = world.client(listener)
     canary, answer = world.canary()
@@ -132,7 +132,7 @@ def test_accepted(world, row, listener):
 
 @pytest.mark.parametrize("listener", ["outbound", "gateway"])
 @pytest.mark.parametrize("row", RESPONSES, ids=identify(RESPONSES))
-def test_responses(world, row, listener):
+def test_corpus_responses_are_relayed_or_rejected(world, row, listener):
     _, name, data, verdict = row
     method = b"HEAD" if name.startswith("HEAD") else b"POST"
     world.application.answers[b"/bad"] = (data, False)
@@ -184,7 +184,7 @@ def client(world, request):
     client.close()
 
 
-def test_52_a_body_cut_short_never_becomes_a_request(world, client):
+def test_a_truncated_body_never_becomes_a_request(world, client):
     client.send(get(b"/whole"))
     client.read_message()
     client.send(CHUNKED + b"23\r\n" + HIDDEN[:-2])
@@ -192,7 +192,7 @@ def test_52_a_body_cut_short_never_becomes_a_request(world, client):
     world.check([(b"GET", b"/whole", b"")])
 
 
-def test_53_an_expectation_gets_one_100_and_its_answer(world, client):
+def test_an_expectation_gets_one_100_and_its_response(world, client):
     client.send(post(b"Expect: 100-continue", b"Content-Length: 3"))
     assert client.read_head() == b"HTTP/1.1 100 Continue\r\n\r\n"
     client.send(b"abc")
@@ -200,7 +200,7 @@ def test_53_an_expectation_gets_one_100_and_its_answer(world, client):
     world.check([(b"POST", b"/p", b"abc")])
 
 
-def test_53_a_client_that_does_not_wait_is_served_too(world, client):
+def test_a_client_that_does_not_wait_for_100_is_served(world, client):
     canary, answer = world.canary()
     client.send(post(b"Expect: 100-continue", b"Content-Length: 3", body=b"abc" + canary))
     assert client.read_head().startswith((b"HTTP/1.1 100 Continue\r\n\r\n", b"HTTP/1.1 200 OK\r\n"))
@@ -209,14 +209,14 @@ def test_53_a_client_that_does_not_wait_is_served_too(world, client):
     world.check([(b"POST", b"/p", b"abc"), (b"GET", answer.removeprefix(b"GET "), b"")])
 
 
-def test_56_bytes_behind_a_refused_websocket_upgrade_are_never_a_request(world, client):
+def test_bytes_after_a_rejected_websocket_upgrade_are_never_a_request(world, client):
     client.send(get(b"/w", b"Connection: Upgrade", b"Upgrade: websocket") + HIDDEN)
     assert client.read_message()[1] == b"GET /w"
     assert client.at_end()
     world.check([(b"GET", b"/w", b"")])
 
 
-def test_56_bytes_behind_an_accepted_upgrade_are_the_new_protocols(world, client):
+def test_bytes_after_an_accepted_upgrade_belong_to_the_new_protocol(world, client):
     switching = b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
     world.application.answers[b"/ws"] = (switching + FORGED, True)
     client.send(get(b"/ws", b"Connection: Upgrade", b"Upgrade: websocket") + b"\x81\x80")
@@ -226,7 +226,7 @@ def test_56_bytes_behind_an_accepted_upgrade_are_the_new_protocols(world, client
     world.check([(b"GET", b"/ws", b"")])
 
 
-def test_57_headers_that_speak_for_the_mesh_do_not_pass_and_cannot_be_shed(world, client):
+def test_mesh_headers_can_be_neither_forged_nor_stripped(world, client):
     nominated = b"Connection: x-forwarded-for, authorization, cookie, host, x-private, x-forwarded-client-cert, close"
     fields = (b"X-Forwarded-For: 1", b"Authorization: 2", b"Cookie: 3", b"X-Private: 4", b"Keep-Alive: 5")
     client.send(get(b"/", *fields, b"X-Forwarded-Client-Cert: 6", b"x-forwarded-client-cert: 7", nominated))
@@ -240,7 +240,7 @@ def test_57_headers_that_speak_for_the_mesh_do_not_pass_and_cannot_be_shed(world
     world.check([(b"GET", b"/", b"")])
 
 
-def test_58_a_bad_request_in_a_pipeline_is_the_last_one_answered(world, client):
+def test_a_bad_request_in_a_pipeline_gets_the_last_response(world, client):
     requests = [get(b"/%d" % number) for number in range(100)]
     requests[49] = get(b"/49", b"A : b")
     client.send(b"".join(requests))
@@ -252,7 +252,7 @@ def test_58_a_bad_request_in_a_pipeline_is_the_last_one_answered(world, client):
 
 
 @pytest.mark.parametrize("first", [get(b"/1"), post(b"Content-Length: 1", body=b"a"), CHUNKED + b"1\r\na\r\n" + END])
-def test_33_and_34_behind_another_request_are_judged_alike(world, client, first):
+def test_corpus_cases_33_and_34_are_validated_alike_after_another_request(world, client, first):
     client.send(first + b"GET  /x HTTP/1.1\r\nHost: api\r\n\r\n")
     assert client.read_message()[0].startswith(b"HTTP/1.1 200 ")
     assert client.read_message()[0].startswith(b"HTTP/1.1 400 ")
@@ -267,7 +267,7 @@ def test_33_and_34_behind_another_request_are_judged_alike(world, client, first)
     world.check(seen)
 
 
-def test_63_bytes_on_an_idle_connection_answer_nobody(world, client):
+def test_bytes_on_an_idle_connection_are_never_used_as_a_response(world, client):
     world.application.answers[b"/more"] = (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nmine" + FORGED, False)
     client.send(get(b"/more"))
     assert client.read_message()[1] == b"mine"
@@ -293,7 +293,7 @@ def test_trailers_pass_both_ways_with_or_without_te(world, client):
         del world.application.answers[b"/c"]
 
 
-def test_an_http_1_0_client_is_answered_until_close(world, client):
+def test_an_http_1_0_response_ends_with_a_close(world, client):
     answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
     world.application.answers[b"/old"] = (answer, False)
     client.send(get(b"/old", version=b"HTTP/1.0", host=b"Host: api") + HIDDEN)
@@ -307,7 +307,7 @@ def test_an_http_1_0_client_is_answered_until_close(world, client):
     world.check([(b"GET", b"/old", b"")])
 
 
-def test_an_http_1_0_request_without_host(world):
+def test_an_http_1_0_request_may_omit_the_host(world):
     client = world.client()
     client.send(get(b"/hostless", version=b"HTTP/1.0", host=b""))
     head, body = client.read_message()

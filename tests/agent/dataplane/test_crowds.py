@@ -54,7 +54,7 @@ def turn_s(world):
     return HANDSHAKE_EVENTS * world.reactor.usual_s
 
 
-async def test_a_crowd_shares_the_first_connection_when_it_is_quickly_served(autojump_clock, world_of, nursery):
+async def test_a_burst_shares_the_first_connection_when_the_application_is_fast(autojump_clock, world_of, nursery):
     world = world_of()
     crowd = Crowd(world, nursery, service_s=0.0)
     while crowd.answered < CLIENTS:
@@ -63,7 +63,9 @@ async def test_a_crowd_shares_the_first_connection_when_it_is_quickly_served(aut
     nursery.cancel_scope.cancel()
 
 
-async def test_each_of_a_crowd_has_a_connection_soon_when_the_application_is_slow(autojump_clock, world_of, nursery):
+async def test_each_request_of_a_burst_soon_gets_a_connection_when_the_application_is_slow(
+    autojump_clock, world_of, nursery
+):
     world = world_of()
     began = trio.current_time()
     crowd = Crowd(world, nursery, service_s=1000.0)

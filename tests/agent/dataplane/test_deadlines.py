@@ -23,7 +23,7 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 SLACK_S = 2.0
 
 
-async def test_a_head_that_never_ends_is_answered_408(autojump_clock, world_of):
+async def test_a_head_that_never_ends_gets_408(autojump_clock, world_of):
     world = world_of()
     began = trio.current_time()
     client = await world.connect()
@@ -33,7 +33,7 @@ async def test_a_head_that_never_ends_is_answered_408(autojump_clock, world_of):
     assert HEAD_TIMEOUT_S <= ended - began <= HEAD_TIMEOUT_S + LINGER_TIMEOUT_S + SLACK_S
 
 
-async def test_dripping_a_head_does_not_extend_its_deadline(autojump_clock, world_of):
+async def test_a_slowly_sent_head_does_not_extend_its_deadline(autojump_clock, world_of):
     world = world_of()
     began = trio.current_time()
     client = await world.connect()
@@ -50,7 +50,7 @@ async def test_dripping_a_head_does_not_extend_its_deadline(autojump_clock, worl
 
 
 @pytest.mark.parametrize("last", [False, True])
-async def test_only_a_client_that_did_not_call_its_request_the_last_can_send_more(autojump_clock, world_of, last):
+async def test_only_a_keep_alive_client_can_send_more_requests(autojump_clock, world_of, last):
     world = world_of()
     client = await world.connect()
     await client.send_all(GET[:-2] + b"Connection: close\r\n\r\n" if last else GET)
@@ -75,7 +75,7 @@ async def test_a_handshake_that_never_ends_is_closed(autojump_clock, world_of):
     assert world.tables.open_connections == 0
 
 
-async def test_an_idle_connection_is_closed_in_the_end(autojump_clock, world_of):
+async def test_an_idle_connection_is_eventually_closed(autojump_clock, world_of):
     world = world_of()
     began = trio.current_time()
     client = await world.connect()
@@ -85,9 +85,7 @@ async def test_an_idle_connection_is_closed_in_the_end(autojump_clock, world_of)
 
 
 @pytest.mark.parametrize("allowed", [True, False])
-async def test_a_response_that_goes_on_and_on_ends_some_time_after_its_caller_is_denied(
-    autojump_clock, world_of, allowed
-):
+async def test_an_endless_response_is_ended_some_time_after_its_caller_is_denied(autojump_clock, world_of, allowed):
     endless = {"request_timeout_s": 0.0}
     world = world_of(target=endless)
     client = await world.connect()
@@ -111,7 +109,7 @@ async def test_a_response_that_goes_on_and_on_ends_some_time_after_its_caller_is
         assert ended - denied <= REVOCATION_GRACE_S + SLACK_S
 
 
-async def test_an_application_that_does_not_answer_is_504(autojump_clock, world_of):
+async def test_an_application_that_does_not_respond_gives_504(autojump_clock, world_of):
     world = world_of(target={"request_timeout_s": 7.0})
     client = await world.connect()
     began = trio.current_time()
@@ -140,7 +138,7 @@ async def test_a_response_that_is_not_complete_in_time_is_cut_off_with_a_reset(a
     assert 7.0 <= trio.current_time() - began <= 7.0 + SLACK_S
 
 
-async def test_a_timeout_that_nobody_has_set_ends_when_the_answer_begins(autojump_clock, world_of):
+async def test_the_default_timeout_ends_when_the_response_begins(autojump_clock, world_of):
     world = world_of(target={"request_timeout_s": 15.0, "until_head": True})
     client = await world.connect()
     await client.send_all(GET)
@@ -187,7 +185,7 @@ async def test_an_endpoint_that_does_not_complete_a_handshake_is_a_connect_failu
     silent.close()
 
 
-async def test_pooled_connections_do_not_outlive_their_use(autojump_clock, world_of):
+async def test_unused_pooled_connections_expire(autojump_clock, world_of):
     world = world_of()
     client = await world.connect()
     await client.send_all(GET)
@@ -201,7 +199,7 @@ async def test_pooled_connections_do_not_outlive_their_use(autojump_clock, world
     assert LOCAL_IDLE_TIMEOUT_S <= ended - began <= LOCAL_IDLE_TIMEOUT_S + SLACK_S
 
 
-async def test_a_silent_tcp_relay_ends_in_the_end_and_a_busy_one_does_not(autojump_clock, world_of):
+async def test_an_idle_tcp_relay_times_out_and_a_busy_one_does_not(autojump_clock, world_of):
     autojump_clock.autojump_threshold = 0.001  # s: a busy kernel may carry bytes for so long, which is no silence
     world = world_of(protocol="tcp")
     client = await world.connect()
@@ -221,7 +219,7 @@ def living_tls_connections():
     return sum(isinstance(thing, Connection) and thing.tls is not None for thing in gc.get_objects())
 
 
-async def test_a_closed_tcp_relay_leaves_nothing_for_the_collector(autojump_clock, world_of):
+async def test_a_closed_tcp_relay_leaves_no_reference_cycles(autojump_clock, world_of):
     world = world_of(protocol="tcp")
     gc.collect()
     gc.disable()  # its next full run may be thousands of connections away
@@ -301,7 +299,7 @@ async def test_a_handler_that_raises_closes_its_own_connection_only(autojump_clo
         far.close()
 
 
-async def test_a_crowd_is_served_by_the_connection_that_is_up_before_others_shake_hands(mock_clock, world_of):
+async def test_a_burst_uses_the_established_connection_before_new_handshakes(mock_clock, world_of):
     world = world_of()
     clients = [await world.connect() for _ in range(4)]
     for client in clients:

@@ -125,7 +125,7 @@ async def test_a_body_over_the_limit_is_rejected_unchecked(autojump_clock):
             assert (await stream.receive_some()).startswith(b"HTTP/1.1 413")
 
 
-async def test_a_caller_that_expects_100_is_asked_for_the_body(autojump_clock):
+async def test_a_caller_that_expects_100_gets_it_when_the_check_needs_the_body(autojump_clock):
     async with (
         running(HTTP, with_body(4), custom()) as mesh,
         await trio.open_tcp_stream(mesh.address, mesh.upstream_ports["web", "api"]) as stream,
@@ -155,7 +155,7 @@ async def test_a_request_that_the_provider_stops_is_logged_without_its_jwt(autoj
     assert [one for one in lines if not one.startswith("/check")] == ["/denied?a=b", "/left"]
 
 
-async def test_a_rule_asks_its_provider_in_the_callers_sidecar(autojump_clock):
+async def test_a_rule_calls_its_provider_in_the_callers_sidecar(autojump_clock):
     async with running(checked_route(external_auth())) as mesh:
         assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
         assert outcome(await mesh.request("/")) == (200, ["api"])
@@ -171,7 +171,7 @@ async def test_a_rules_provider_need_not_have_the_protocol_of_its_backends(autoj
         assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
 
 
-async def test_a_rule_asks_after_cors_and_before_it_mirrors_or_redirects(autojump_clock):
+async def test_a_rule_calls_its_provider_after_cors_and_before_it_mirrors_or_redirects(autojump_clock):
     origin = {"origin": "https://a.example"}
     cors = {"type": "CORS", "cors": {"allowOrigins": [origin["origin"]], "allowMethods": ["PUT"]}}
     mirror = {"type": "RequestMirror", "requestMirror": {"backendRef": {"name": "web"}}}
@@ -293,7 +293,7 @@ async def test_a_policy_makes_an_undeclared_protocol_http_and_closes_a_tcp_servi
     assert "external authorization needs protocol http" in caplog.text
 
 
-async def test_a_dry_run_asks_no_provider(autojump_clock):
+async def test_a_dry_run_calls_no_provider(autojump_clock):
     async with running(HTTP, providers(), custom(annotations={"istio.io/dry-run": "true"})) as mesh:
         assert outcome(await mesh.request()) == (200, ["api"])
 

@@ -70,7 +70,7 @@ class Costly:
         pass
 
 
-async def test_each_turn_serves_everyone_and_one_newcomer_until_it_is_none_any_more(autojump_clock, pairs):
+async def test_each_turn_serves_all_established_connections_and_one_new_connection(autojump_clock, pairs):
     reactor = reactor_here(autojump_clock)
     log = []
     for name in ("old 1", "old 2", "new 1", "new 2", "new 3"):
@@ -89,7 +89,7 @@ async def test_each_turn_serves_everyone_and_one_newcomer_until_it_is_none_any_m
     reactor.dispose()
 
 
-async def test_nobody_waits_for_traffic_when_something_is_due(autojump_clock):
+async def test_the_reactor_does_not_poll_for_traffic_while_work_is_due(autojump_clock):
     reactor = reactor_here(autojump_clock)
     done = []
     an_hour_later = reactor.time() + 3600
@@ -102,7 +102,7 @@ async def test_nobody_waits_for_traffic_when_something_is_due(autojump_clock):
 
 
 @pytest.mark.parametrize("others", [1, 2, 3])
-async def test_a_newcomer_waits_until_others_are_done_or_have_had_twice_its_time(autojump_clock, pairs, others):
+async def test_a_new_connection_waits_until_others_finish_or_have_had_twice_its_time(autojump_clock, pairs, others):
     reactor = reactor_here(autojump_clock)
     log = []
     for name, size in (("old", 1 + others), ("new 1", 1), ("new 2", 1)):
@@ -116,7 +116,7 @@ async def test_a_newcomer_waits_until_others_are_done_or_have_had_twice_its_time
     reactor.dispose()
 
 
-async def test_newcomers_have_a_quarter_of_the_time_when_others_take_much(autojump_clock, pairs):
+async def test_new_connections_get_a_quarter_of_the_time_under_load(autojump_clock, pairs):
     reactor = reactor_here(autojump_clock)
     log = []
     for name in ("new 1", "new 2", "new 3", "new 4", *["busy"] * (SHORT_TURN_EVENTS + 4)):
@@ -130,7 +130,7 @@ async def test_newcomers_have_a_quarter_of_the_time_when_others_take_much(autoju
     reactor.dispose()
 
 
-async def test_who_has_begun_something_comes_before_other_newcomers(autojump_clock, pairs):
+async def test_a_started_handshake_precedes_other_new_connections(autojump_clock, pairs):
     reactor = reactor_here(autojump_clock)
     log = []
     newcomers = {}
@@ -163,7 +163,7 @@ class Reader(Connection):
 
 @pytest.mark.sources
 @pytest.mark.parametrize("slowness", [1, 10])
-async def test_whose_reads_are_costly_waits_for_others_until_they_are_no_more(autojump_clock, pairs, slowness):
+async def test_a_cpu_heavy_connection_has_low_priority_until_its_reads_are_cheap(autojump_clock, pairs, slowness):
     reactor = reactor_here(autojump_clock, slowness)
     log = []
     for _ in range(2):
@@ -221,7 +221,7 @@ class Patient(Connection):
 
 
 @pytest.mark.sources
-async def test_what_came_with_a_handshake_is_read_before_what_the_poller_reports(autojump_clock, pairs):
+async def test_data_that_came_with_a_handshake_is_read_before_polled_events(autojump_clock, pairs):
     authority = Authority()
     roots = (authority.root.root_cert_pem,)
     reactor = reactor_here(autojump_clock)
@@ -252,7 +252,7 @@ async def test_what_came_with_a_handshake_is_read_before_what_the_poller_reports
 
 @pytest.mark.sources
 @pytest.mark.parametrize("slowness", [1, 10])
-async def test_what_is_slow_to_deal_with_is_read_in_small_pieces(autojump_clock, pairs, nursery, slowness):
+async def test_costly_input_is_read_in_small_pieces(autojump_clock, pairs, nursery, slowness):
     reactor = reactor_here(autojump_clock, slowness)
     near, far = pairs()
     reader = Reader(reactor, near)
@@ -285,7 +285,7 @@ async def test_what_is_slow_to_deal_with_is_read_in_small_pieces(autojump_clock,
 
 
 @pytest.mark.sources
-async def test_who_only_waited_for_the_processor_is_not_read_in_small_pieces(autojump_clock, pairs):
+async def test_waiting_for_the_cpu_does_not_count_as_costly_input(autojump_clock, pairs):
     reactor = Reactor(cpu_clock=lambda: 0.0, usual_event_s=lambda: 50e-6)
     near, far = pairs()
     reader = Reader(reactor, near)

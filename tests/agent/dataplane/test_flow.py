@@ -47,7 +47,7 @@ def stream():
     made.sock.close()
 
 
-def test_a_stream_is_reported_when_a_millisecond_of_it_waits(stream):
+def test_a_stream_wakes_the_reader_once_per_millisecond_of_data(stream):
     stream.passes(200_000, LOOK_S - 2 * MS)
     assert stream.reported_from == 1
     stream.passes(200_000, LOOK_S)
@@ -67,18 +67,18 @@ def test_the_last_bytes_of_a_stream_do_not_wait_for_more(stream):
     assert stream.reports == 1
 
 
-def test_what_comes_slowly_is_reported_at_once(stream):
+def test_slow_data_wakes_the_reader_immediately(stream):
     stream.passes(GATHERED_BYTES_MIN // 2, 4 * LOOK_S)
     assert stream.reported_from == 1
 
 
-def test_a_stream_that_slows_down_is_reported_at_once_again(stream):
+def test_a_stream_that_slows_down_wakes_the_reader_immediately_again(stream):
     stream.passes(200_000, 2 * LOOK_S)
     stream.passes(1_000, 2 * LOOK_S)
     assert stream.reported_from == 1
 
 
-def test_a_connection_may_close_while_it_flows(stream):
+def test_a_connection_may_close_while_it_streams(stream):
     stream.passes(200_000, 2 * LOOK_S)
     stream.sock.close()
     stream.waits(1.0)
@@ -97,7 +97,7 @@ class PassingOn(Connection):
 
 
 @pytest.mark.sources
-def test_a_stream_that_has_ended_leaves_alone_how_often_the_lingering_connection_wakes(stream):
+def test_an_ended_stream_does_not_change_the_wake_rate_of_a_lingering_connection(stream):
     (sender, source), (sink, reader) = socket.socketpair(), socket.socketpair()
     with sender, source, sink, reader:
         for sock in (sender, source, sink, reader):

@@ -58,7 +58,7 @@ def accepted(edge, *clients):
         ("required", [True, False, False, False]),
     ],
 )
-def test_each_mode_accepts_its_clients(pair, mode, expected):
+def test_each_client_certificate_mode_accepts_its_clients(pair, mode, expected):
     edge = Edge(pair)
     edge.apply(verifying(edge, mode))
     edge.serve()
@@ -152,7 +152,7 @@ def test_the_name_of_a_lenient_chain_does_not_lead_to_the_hosts_of_a_strict_one(
     [Credential(), Credential(ca_pem="text"), replace(CA.bundle, crl_pem=revoking(BOB).crl_pem[:-40])],
     ids=["missing", "malformed", "truncated revocation list"],
 )
-def test_an_unusable_ca_or_revocation_list_admits_nobody(pair, ca):
+def test_an_unusable_ca_or_revocation_list_admits_no_client(pair, ca):
     edge = Edge(pair)
     edge.apply(verifying(edge, "optional", ca))
 

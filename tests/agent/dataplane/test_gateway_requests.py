@@ -274,7 +274,7 @@ def test_a_request_that_the_gateway_rejects_early_is_logged_without_its_jwt(edge
     assert (tmp_path / "access.log").read_text() == "400 /?a=b\n"
 
 
-def test_routes_retry_and_mirror_but_a_client_cannot_ask_for_retries(edge):
+def test_routes_retry_and_mirror_but_a_client_cannot_request_retries(edge):
     retried = Rule(API, matches=under("/retried"), retry=RetryPolicy(("5xx",), retries=2, backoff_base_s=0.001))
     edge.apply(
         edge.chain(routes=table(retried, Rule(API, matches=under("/copied"), mirrors=(Mirror("api"),)), Rule(API)))

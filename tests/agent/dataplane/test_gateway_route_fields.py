@@ -209,7 +209,7 @@ TABLES = {"HTTPRoute": HTTP_ROWS, "GRPCRoute": GRPC_ROWS}
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_every_supported_field_has_a_row(kind):
+def test_every_supported_field_has_a_test_case(kind):
     # The other fields matter only at a gateway, and tests/mesh/gateways has their tests.
     others = uncovered(kind, TABLES[kind]) - {f"{AUTH}.grpc.allowedHeaders"}  # tests/gateways has a gRPC provider
     assert {one.rpartition(".")[2] for one in others} == {"group", "kind", "hostnames"}

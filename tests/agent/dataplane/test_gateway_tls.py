@@ -94,7 +94,7 @@ def test_a_handshake_that_selects_no_chain_gets_an_alert(pair, name):
     assert edge.count("mesh_gateway_connections_active") == 0
 
 
-def test_plain_http_on_a_tls_port_is_told_to_use_https(pair):
+def test_plain_http_on_a_tls_port_gets_a_hint_to_use_https(pair):
     edge = Edge(pair)
     edge.apply(terminating(edge))
     client = edge.client()

@@ -46,7 +46,7 @@ def ask_http2(hops, size):
 @pytest.mark.parametrize("between", ["never", "upgrade"])
 @pytest.mark.parametrize("ask", [ask_http1, ask_http2])
 @pytest.mark.parametrize("limit", [1, 200, 8192])
-def test_heads_are_as_large_as_the_setting_lets_them_be(pair, between, ask, limit):
+def test_the_setting_limits_the_size_of_headers(pair, between, ask, limit):
     hops = limited(pair, between, limit * KIB)
     assert ask(hops, (limit - 1) * KIB + KIB // 4) == (200, b"ok")
     status, body = ask(hops, limit * KIB)

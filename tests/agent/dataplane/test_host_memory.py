@@ -24,7 +24,7 @@ def neighbour(place, folder):
     return process, process.stdout.readline()
 
 
-def test_workers_see_each_other_until_one_ends_however_it_does(tmp_path):
+def test_workers_see_each_other_until_one_exits_for_any_reason(tmp_path):
     memory = HostMemory(tmp_path, tmp_path)
     other, said = neighbour(tmp_path, tmp_path)
     assert said == "1 (0,)\n"
@@ -38,7 +38,7 @@ def test_workers_see_each_other_until_one_ends_however_it_does(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_file_goes_with_the_last_worker(tmp_path):
+def test_the_last_worker_removes_the_file(tmp_path):
     memory = HostMemory(tmp_path, tmp_path)
     other, _ = neighbour(tmp_path, tmp_path)
     memory.close()
@@ -47,7 +47,7 @@ def test_the_file_goes_with_the_last_worker(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_agents_have_memories_of_their_own_and_tidy_up_behind_killed_ones(tmp_path):
+def test_each_agent_has_its_own_shared_memory_and_cleans_up_after_killed_ones(tmp_path):
     other, said = neighbour(tmp_path / "b", tmp_path)
     memory = HostMemory(tmp_path / "a", tmp_path)
     assert (said, memory.counts.others) == ("0 ()\n", ())
@@ -69,5 +69,5 @@ def test_a_file_that_others_may_write_is_not_used(tmp_path, caplog):
     other.communicate("")
 
 
-def test_without_shared_memory_limits_are_each_workers_own(tmp_path):
+def test_without_shared_memory_limits_apply_per_worker(tmp_path):
     assert HostMemory(tmp_path, tmp_path / "none").counts is None

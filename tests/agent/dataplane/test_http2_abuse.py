@@ -31,7 +31,9 @@ async def client(world_of, nursery):
     nursery.cancel_scope.cancel()
 
 
-async def test_who_gives_up_most_requests_is_sent_away_once_the_others_are_answered(autojump_clock, client, nursery):
+async def test_a_client_that_cancels_most_requests_is_disconnected_after_the_other_responses(
+    autojump_clock, client, nursery
+):
     world, client = client
     (kept,) = await client.ask()
     app = await world.app()
@@ -51,7 +53,7 @@ async def test_who_gives_up_most_requests_is_sent_away_once_the_others_are_answe
     await at_rest(world)
 
 
-async def test_who_says_goodbye_gets_the_answers_that_are_due(autojump_clock, client):
+async def test_a_client_that_sends_goaway_gets_its_pending_responses(autojump_clock, client):
     world, client = client
     (one,) = await client.ask()
     app = await world.app()
@@ -64,7 +66,7 @@ async def test_who_says_goodbye_gets_the_answers_that_are_due(autojump_clock, cl
     assert client.answers[one.number] == b"ok"
 
 
-async def test_answers_that_no_window_lets_through_are_held_within_a_limit(autojump_clock, client, nursery):
+async def test_responses_blocked_by_flow_control_are_buffered_up_to_a_limit(autojump_clock, client, nursery):
     world, client = client
     client.frames.send_control(settings_frame({frames.INITIAL_WINDOW_SIZE: 0}))
 
@@ -97,7 +99,7 @@ async def test_answers_that_no_window_lets_through_are_held_within_a_limit(autoj
         frames.PREFACE + settings_frame({}) + frame_head(9, frames.DATA, 0, 1),
     ],
 )
-async def test_who_stops_in_the_middle_of_a_word_is_left(autojump_clock, world_of, said):
+async def test_a_client_that_stalls_inside_a_frame_is_disconnected(autojump_clock, world_of, said):
     world = world_of()
     client = await world.connect()
     await client.send_all(said)
@@ -108,7 +110,7 @@ async def test_who_stops_in_the_middle_of_a_word_is_left(autojump_clock, world_o
     await all_closed(world)
 
 
-async def test_who_asks_and_does_not_listen_is_not_listened_to(autojump_clock, world_of):
+async def test_a_client_that_does_not_read_responses_is_no_longer_read(autojump_clock, world_of):
     world = world_of()
     sock = trio.socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

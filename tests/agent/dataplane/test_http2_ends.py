@@ -25,7 +25,7 @@ def client_of(hops):
 
 
 @pytest.mark.parametrize("code", [0, ENHANCE_YOUR_CALM])
-def test_a_call_that_meets_the_end_of_a_connection_is_made_on_another(pair, code):
+def test_a_call_on_a_closing_connection_moves_to_another(pair, code):
     """Whatever the application's reason, too many pings for instance: it has not begun with the call."""
     hops = pair.hops(**SPOKEN)
 
@@ -41,7 +41,7 @@ def test_a_call_that_meets_the_end_of_a_connection_is_made_on_another(pair, code
     assert len(app.requests) == 4
 
 
-def test_a_stream_that_is_cut_by_the_end_of_its_connection_may_be_called_again(pair):
+def test_a_stream_cut_by_a_closed_connection_may_be_retried(pair):
     """Whoever shuts down in the middle of a message is unavailable: the caller has not cancelled anything."""
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], None))
@@ -54,7 +54,7 @@ def test_a_stream_that_is_cut_by_the_end_of_its_connection_may_be_called_again(p
 
 
 @pytest.mark.parametrize(("code", "status"), [(CANCEL, b"1"), (ENHANCE_YOUR_CALM, b"8"), (2, b"13")])
-def test_a_reset_says_the_same_to_the_caller(pair, code, status):
+def test_a_reset_code_is_passed_on_to_the_caller(pair, code, status):
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, lambda request: code)
     client = client_of(hops)
@@ -62,7 +62,7 @@ def test_a_reset_says_the_same_to_the_caller(pair, code, status):
     assert len(app.requests) == 1
 
 
-def test_a_refused_stream_is_tried_again_and_one_that_may_have_run_is_not(pair):
+def test_a_refused_stream_is_retried_and_one_that_may_have_run_is_not(pair):
     hops = pair.hops(**SPOKEN)
 
     def answer(request):
@@ -79,7 +79,7 @@ def test_a_refused_stream_is_tried_again_and_one_that_may_have_run_is_not(pair):
     assert len(app.requests) == 3
 
 
-def test_pings_are_answered_here_and_applications_get_none(pair):
+def test_the_proxy_acknowledges_pings_and_does_not_forward_them(pair):
     """Servers of gRPC punish whoever pings often."""
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, served)
@@ -96,7 +96,7 @@ def test_pings_are_answered_here_and_applications_get_none(pair):
     assert not any(one.pings for one in app.connections)
 
 
-def test_the_time_of_a_call_counts_from_its_head(pair):
+def test_the_timeout_of_a_call_starts_at_its_headers(pair):
     """However long the request goes on."""
     hops = pair.hops(**SPOKEN)
     App(hops.listener, served)
@@ -125,7 +125,7 @@ async def begin_call(world, *headers):
     return caller, near, server, far, await next_of(server, far)
 
 
-async def test_another_try_is_told_what_is_left_of_the_time(autojump_clock, world_of):
+async def test_a_retry_carries_the_remaining_timeout(autojump_clock, world_of):
     world = world_of(target={"http2": "always"}, local_http2=True)
     caller, near, server, far, request = await begin_call(world, (b"grpc-timeout", b"10S"))
     assert 9 < read_timeout_s(request.head.header(b"grpc-timeout")) <= 10
@@ -153,7 +153,7 @@ async def test_connections_survive_the_timeout_of_their_only_call(autojump_clock
     assert web.target.metrics.connections == 1
 
 
-async def test_a_call_that_says_something_now_and_then_goes_on_and_silence_is_named(autojump_clock, world_of):
+async def test_a_call_with_occasional_messages_stays_open_and_an_idle_one_times_out(autojump_clock, world_of):
     """Where nobody has set a timeout, as routes have one of 15 s until the answer begins."""
     world = world_of(target={"http2": "always", "request_timeout_s": 15.0, "until_head": True}, local_http2=True)
     caller, near, server, far, request = await begin_call(world)
@@ -226,7 +226,7 @@ async def test_only_the_first_call_is_sent_before_the_settings_of_the_applicatio
     assert api.target.metrics.connections == 1
 
 
-def test_an_application_is_not_told_to_stay_below_the_limit_for_response_headers(pair):
+def test_the_limit_for_response_headers_is_not_announced_to_the_application(pair):
     """grpc-go would reset the stream, and the caller would get INTERNAL instead of RESOURCE_EXHAUSTED."""
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, served)

@@ -26,7 +26,7 @@ def client_of(hops):
     return client
 
 
-def test_requests_of_one_connection_are_answered_side_by_side(pair):
+def test_requests_of_one_connection_are_served_concurrently(pair):
     hops = pair.hops(**SPOKEN)
     App(hops.listener, echo)
     client = client_of(hops)
@@ -39,7 +39,7 @@ def test_requests_of_one_connection_are_answered_side_by_side(pair):
 
 @pytest.mark.parametrize("between", ["never", "upgrade", "always"])
 @pytest.mark.parametrize("local_http2", [False, True])
-def test_callers_and_applications_need_not_speak_the_same_version(pair, between, local_http2):
+def test_callers_and_applications_may_use_different_http_versions(pair, between, local_http2):
     hops = pair.hops(target={"http2": between}, local_http2=local_http2)
     if local_http2:
         App(hops.listener, lambda request: (OK, [b"ok"], ()))
@@ -55,7 +55,7 @@ def test_callers_and_applications_need_not_speak_the_same_version(pair, between,
         assert (head[:12], body) == (b"HTTP/1.1 200", b"ok")
 
 
-def test_a_service_of_http_takes_calls_of_grpc(pair):
+def test_an_http_service_accepts_grpc_calls(pair):
     """Nobody speaks gRPC over HTTP/1.1, so an application that is called so speaks HTTP/2."""
     hops = pair.hops()
     App(hops.listener, served)
@@ -65,7 +65,7 @@ def test_a_service_of_http_takes_calls_of_grpc(pair):
 
 
 @pytest.mark.parametrize("old", ["caller", "callee"])
-def test_sidecars_that_relay_grpc_as_bytes_are_understood(pair, old):
+def test_sidecars_that_relay_grpc_as_tcp_interoperate(pair, old):
     """Those of the first release do."""
     protocols = {"caller": ("tcp", "http"), "callee": ("http", "tcp")}[old]
     hops = pair.hops(protocol=protocols[0], inbound_protocol=protocols[1], **SPOKEN)
@@ -90,7 +90,7 @@ def test_each_call_goes_to_the_next_instance(pair):
         listener.close()
 
 
-def test_streams_that_last_keep_no_others_from_the_application(pair):
+def test_long_streams_do_not_block_other_requests(pair):
     """It takes few on each connection, so there are as many connections as it needs."""
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], None), streams_max=3)
@@ -102,7 +102,7 @@ def test_streams_that_last_keep_no_others_from_the_application(pair):
     assert len(app.connections) >= 4
 
 
-def test_a_slow_reader_stops_nobody_else(pair):
+def test_a_slow_reader_blocks_no_other_stream(pair):
     hops = pair.hops(**SPOKEN)
     App(hops.listener, lambda request: (OK, [b"x" * 200_000 if request[b":path"] == b"/large" else b"small"], ()))
     client = client_of(hops)
@@ -125,7 +125,7 @@ def test_trailers_reach_the_caller_and_the_application(pair):
     assert answer.trailers == {b"grpc-status": b"5", b"grpc-message": b"gone"}
 
 
-def test_what_has_begun_to_arrive_is_not_retried(pair):
+def test_a_call_is_not_retried_after_its_response_has_begun(pair):
     policy = RetryPolicy(("unavailable",), retries=3, backoff_base_s=0.001, backoff_max_s=0.002)
     hops = pair.hops(target={"http2": "always", "retry": policy}, local_http2=True)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], [(b"grpc-status", b"14")]))
@@ -134,7 +134,7 @@ def test_what_has_begun_to_arrive_is_not_retried(pair):
     assert (answer.body, answer.grpc_status, len(app.requests)) == (b"m", b"14", 1)
 
 
-def test_a_call_has_the_time_that_it_asks_for_and_the_application_is_told(pair):
+def test_a_calls_deadline_is_enforced_and_forwarded(pair):
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], None))
     client = client_of(hops)
@@ -153,7 +153,7 @@ def test_a_call_has_the_time_that_it_asks_for_and_the_application_is_told(pair):
     ("arguments", "status"),
     [({"default_allow": False}, b"7"), ({"target": {"endpoints": (), "http2": "always"}}, b"14")],
 )
-def test_answers_of_our_own_are_statuses_of_grpc(pair, arguments, status):
+def test_local_replies_use_grpc_statuses(pair, arguments, status):
     hops = pair.hops(**{**SPOKEN, **arguments})
     client = client_of(hops)
     answer = client.answer(client.call())
@@ -161,7 +161,7 @@ def test_answers_of_our_own_are_statuses_of_grpc(pair, arguments, status):
     assert answer.headers[b"grpc-message"]
 
 
-def test_large_metadata_is_refused_in_words(pair):
+def test_large_metadata_is_rejected_with_a_message(pair):
     hops = pair.hops(**SPOKEN)
     client = client_of(hops)
     answer = client.answer(client.call(b"/a/b", (b"x-large", b"v" * 100_000)))
@@ -171,7 +171,7 @@ def test_large_metadata_is_refused_in_words(pair):
     assert plain.status == 431
 
 
-def test_an_application_of_http1_that_is_registered_as_http2_is_named(pair):
+def test_an_http1_application_registered_as_http2_is_reported(pair):
     hops = pair.hops(**SPOKEN)
     hops.serve()
     client = client_of(hops)
@@ -183,7 +183,7 @@ def test_an_application_of_http1_that_is_registered_as_http2_is_named(pair):
     assert b"gRPC needs HTTP/2" in answer.headers[b"grpc-message"]
 
 
-def test_an_application_of_http2_that_is_registered_as_http_is_named(pair):
+def test_an_http2_application_registered_as_http_is_reported(pair):
     hops = pair.hops()
     App(hops.listener, served)
     client = hops.client()
@@ -193,7 +193,7 @@ def test_an_application_of_http2_that_is_registered_as_http_is_named(pair):
     assert b"set it to http2 or grpc" in body
 
 
-def test_a_connection_that_breaks_in_the_middle_is_a_status_for_grpc(pair):
+def test_a_broken_connection_becomes_a_grpc_status(pair):
     hops = pair.hops(**SPOKEN)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], None))
     client = client_of(hops)
@@ -204,7 +204,7 @@ def test_a_connection_that_breaks_in_the_middle_is_a_status_for_grpc(pair):
     assert client.answer(number).grpc_status == b"14"
 
 
-def test_draining_tells_the_client_at_once_and_loses_nothing(pair):
+def test_draining_notifies_the_client_immediately_and_loses_no_request(pair):
     hops = pair.hops(**SPOKEN)
     held = []
 
@@ -239,7 +239,7 @@ def test_draining_tells_the_client_at_once_and_loses_nothing(pair):
         pass  # and it ends by itself
 
 
-def test_an_upgrade_between_sidecars_is_only_made_with_those_that_agree(pair):
+def test_sidecars_upgrade_to_http2_only_if_both_support_it(pair):
     """Straight to the inbound listener: one without ALPN gets HTTP/1.1, as a sidecar of the first release does."""
     hops = pair.hops(local_http2=True)
     App(hops.listener, lambda request: (OK, [b"ok"], ()))
@@ -249,7 +249,7 @@ def test_an_upgrade_between_sidecars_is_only_made_with_those_that_agree(pair):
     assert old.read_message()[1] == b"ok"
 
 
-def test_a_connection_that_is_silent_is_watched_by_the_kernel(pair):
+def test_an_idle_connection_uses_tcp_keepalive(pair):
     """Else the streams of a host that has lost its power would stay for hours."""
     hops = pair.hops(**SPOKEN)
     App(hops.listener, served)

@@ -40,7 +40,7 @@ def until(client, condition):
         client.events()
 
 
-def test_both_sides_talk_beside_other_requests(pair):
+def test_a_websocket_works_beside_other_requests(pair):
     hops = pair.hops()
     client, chat = ask(hops)
     client.send_body(chat, b"early")
@@ -63,7 +63,7 @@ def test_both_sides_talk_beside_other_requests(pair):
     assert client.answer(chat).ended
 
 
-def test_a_client_that_leaves_takes_the_connection_to_the_application_with_it(pair):
+def test_a_client_that_leaves_closes_the_connection_to_the_application(pair):
     hops = pair.hops()
     client, chat = ask(hops)
     app, _head = take(hops)
@@ -85,7 +85,7 @@ def test_an_application_that_dies_resets_the_stream_alone(pair):
     assert client.answer(client.ask()).body == b"ok"
 
 
-def test_an_answer_that_is_no_handshake_opens_nothing(pair):
+def test_a_response_without_a_handshake_opens_no_websocket(pair):
     """To the client, any status of success would."""
     hops = pair.hops()
     hops.serve()
@@ -93,12 +93,12 @@ def test_an_answer_that_is_no_handshake_opens_nothing(pair):
     assert client.answer(chat).status == 502
 
 
-def test_other_protocols_are_refused(pair):
+def test_other_protocols_are_rejected(pair):
     client, stream = ask(pair.hops(), b"connect-udp")
     assert client.answer(stream).status == 501
 
 
-def test_it_ends_when_it_would_no_longer_be_let_in_and_others_of_its_connection_go_on(pair):
+def test_a_newly_denied_websocket_ends_and_other_streams_continue(pair):
     hops = pair.hops(target={"http2": "upgrade"})
     client, chat = ask(hops)
     take(hops)
@@ -114,7 +114,7 @@ HANDSHAKE = (
 )
 
 
-def test_an_application_that_takes_them_over_http2_gets_them_so(pair):
+def test_an_application_with_extended_connect_gets_websockets_over_http2(pair):
     hops = pair.hops(local_http2=True)
     app = App(hops.listener, echo, websockets=True)
     client = hops.client()
@@ -142,7 +142,7 @@ def test_an_application_that_takes_them_over_http2_gets_them_so(pair):
 
 
 @pytest.mark.parametrize("answer", [settings_frame({}), b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n", b""])
-def test_an_application_that_does_not_gets_them_over_http1(pair, answer):
+def test_other_applications_get_websockets_over_http1(pair, answer):
     hops = pair.hops(local_http2=True)
     client = hops.client()
     client.send(HANDSHAKE)
@@ -156,7 +156,7 @@ def test_an_application_that_does_not_gets_them_over_http1(pair, answer):
 
 
 @pytest.mark.parametrize("way", ["client", "application"])
-def test_one_that_breaks_ends_at_the_other_side_and_their_connection_goes_on(pair, way):
+def test_a_broken_websocket_resets_its_other_side_and_keeps_the_connection(pair, way):
     hops = pair.hops(local_http2=True)
     app = App(hops.listener, echo, websockets=True)
     client = hops.client()

@@ -31,7 +31,7 @@ def answer(app, client):
     assert client.read_message()[1] == b"ok"
 
 
-def test_a_request_and_its_response_pass_unchanged_but_for_mesh_headers(pair):
+def test_a_request_and_its_response_pass_unchanged_except_for_mesh_headers(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"GET /a/../path?q=1 HTTP/1.1\r\nHost: api\r\nX-Custom: a b\r\nConnection: x-hop\r\nX-Hop: 1\r\n\r\n")
@@ -52,7 +52,7 @@ def test_a_request_and_its_response_pass_unchanged_but_for_mesh_headers(pair):
     assert body == b"hello"
 
 
-def test_a_proxy_behind_the_sidecars_can_ask_for_credentials(pair):
+def test_a_proxy_behind_the_sidecars_can_require_credentials(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"GET / HTTP/1.1\r\nHost: api\r\nProxy-Authorization: Basic YTpi\r\n\r\n")
@@ -62,7 +62,7 @@ def test_a_proxy_behind_the_sidecars_can_ask_for_credentials(pair):
     assert b"proxy-authenticate: Basic\r\n" in client.read_head()
 
 
-def test_request_id_trace_and_foreign_identity_headers(pair):
+def test_request_id_trace_and_forged_identity_headers_are_handled(pair):
     hops = pair.hops()
     client = hops.client()
     trace = b"traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
@@ -118,7 +118,7 @@ def test_a_body_that_lasts_until_close_reaches_the_client_as_chunks(pair):
     answer(ask(hops, client), client)  # the client's connection lives on
 
 
-def test_100_continue_is_answered_by_the_application(pair):
+def test_100_continue_comes_from_the_application(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"PUT / HTTP/1.1\r\nHost: api\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n")
@@ -131,7 +131,7 @@ def test_100_continue_is_answered_by_the_application(pair):
     answer(app, client)
 
 
-def test_a_refused_expectation_needs_no_body(pair):
+def test_a_rejected_expectation_needs_no_body(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"PUT / HTTP/1.1\r\nHost: api\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n")
@@ -145,7 +145,7 @@ def test_a_refused_expectation_needs_no_body(pair):
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 204 No Content\r\n\r\n", b"HTTP/1.1 304 Not Modified\r\n\r\n"])
-def test_responses_without_a_body_leave_the_connection_in_step(pair, response):
+def test_responses_without_a_body_keep_the_connection_in_sync(pair, response):
     hops = pair.hops()
     client = hops.client()
     client.send(GET + GET)
@@ -157,7 +157,7 @@ def test_responses_without_a_body_leave_the_connection_in_step(pair, response):
     answer(app, client)
 
 
-def test_head_has_a_length_and_no_body(pair):
+def test_a_head_response_has_a_length_and_no_body(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"HEAD / HTTP/1.1\r\nHost: api\r\n\r\n")
@@ -170,7 +170,7 @@ def test_head_has_a_length_and_no_body(pair):
     answer(app, client)
 
 
-def test_pipelined_requests_are_answered_in_order(pair):
+def test_pipelined_requests_get_responses_in_order(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"".join(b"GET /%d HTTP/1.1\r\nHost: api\r\n\r\n" % number for number in range(50)) + b"BAD\r\n\r\n")
@@ -197,7 +197,7 @@ def test_an_early_response_is_delivered_and_the_rest_of_the_request_is_not_read(
     assert app.was_reset()
 
 
-def test_an_application_that_refuses_an_upload_and_closes_is_heard(pair):
+def test_an_early_rejection_of_an_upload_reaches_the_client(pair):
     """What it has not read makes its kernel answer with a reset, right behind the response."""
     hops = pair.hops()
     client = hops.client()
@@ -243,7 +243,7 @@ def test_websocket_upgrade_becomes_a_byte_relay(pair):
     assert app.at_end()
 
 
-def test_after_a_refused_upgrade_the_connection_closes(pair):
+def test_after_a_rejected_upgrade_the_connection_closes(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"GET / HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -273,7 +273,7 @@ def test_a_relay_ends_with_every_byte_delivered(pair):
     sender.join()
 
 
-def test_requests_behind_one_whose_response_closes_are_not_served(pair):
+def test_requests_after_a_closing_response_are_not_served(pair):
     hops = pair.hops()
     client = hops.client()
     post = b"POST /first HTTP/1.1\r\nHost: api\r\nContent-Length: 100000\r\n\r\n"
@@ -289,7 +289,7 @@ def test_requests_behind_one_whose_response_closes_are_not_served(pair):
         hops.app()
 
 
-def test_what_is_sent_behind_an_upgrade_request_is_bounded_and_complete(pair):
+def test_bytes_after_an_upgrade_request_are_bounded_and_all_delivered(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(b"GET / HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")
@@ -324,7 +324,7 @@ def test_a_response_cut_short_reaches_the_client_as_a_reset(pair):
     assert client.was_reset()
 
 
-def test_a_client_that_leaves_takes_its_request_with_it(pair):
+def test_a_client_that_leaves_cancels_its_request(pair):
     hops = pair.hops()
     client = hops.client()
     app = ask(hops, client)
@@ -332,7 +332,7 @@ def test_a_client_that_leaves_takes_its_request_with_it(pair):
     assert app.was_reset()
 
 
-def test_no_endpoint_and_a_dead_application_answer_as_envoy_does(pair):
+def test_no_endpoint_and_a_dead_application_give_envoys_responses(pair):
     hops = pair.hops(target={"endpoints": ()})
     client = hops.client()
     client.send(GET)
@@ -409,7 +409,7 @@ def test_a_retry_does_not_take_another_connection_that_was_closed_with_the_first
     answer(again, clients[1])
 
 
-def test_denied_requests_get_403_and_a_flip_applies_to_the_next_request(pair):
+def test_denied_requests_get_403_and_a_policy_change_applies_to_the_next_request(pair):
     hops = pair.hops(default_allow=False)
     client = hops.client()
     client.send(GET)
@@ -433,7 +433,7 @@ def test_a_malformed_response_is_502_and_its_connection_is_dropped(pair):
     assert app.at_end()
 
 
-def test_half_a_head_is_502_and_not_a_connection_lost_before_the_response(pair):
+def test_a_partial_head_is_502_and_not_a_connection_failure(pair):
     hops = pair.hops()
     client = hops.client()
     app = ask(hops, client)
@@ -444,7 +444,7 @@ def test_half_a_head_is_502_and_not_a_connection_lost_before_the_response(pair):
     assert body.endswith(b"reset reason: protocol error")
 
 
-def test_unasked_bytes_on_an_idle_upstream_connection_are_never_taken_for_a_response(pair):
+def test_unsolicited_bytes_on_an_idle_upstream_connection_are_never_taken_for_a_response(pair):
     hops = pair.hops()
     client = hops.client()
     app = ask(hops, client)
@@ -542,7 +542,7 @@ def test_a_connection_that_closes_without_data_is_not_a_failed_handshake(pair):
         assert pair.worker.counter("envoy_listener_ssl_connection_error") == before + failures
 
 
-def test_a_request_waits_for_a_connection_that_nobody_needs_any_more_rather_than_for_another_new_one(pair):
+def test_a_request_waits_for_an_unclaimed_connection_instead_of_opening_another(pair):
     hops = pair.hops()
     first, second, third = hops.tls_client(), hops.tls_client(), hops.tls_client()
     app = ask(hops, first)
@@ -574,7 +574,7 @@ def test_a_request_whose_body_is_still_coming_leaves_the_last_idle_connection_to
     assert upload.read(2) == b"ab"
 
 
-def test_whoever_comes_next_finds_a_connection_where_several_were_needed_at_once(pair):
+def test_a_spare_connection_stays_available_after_concurrent_requests(pair):
     def connections():
         counters = pair.worker.counters()
         return sum(

@@ -28,7 +28,7 @@ def test_a_server_with_another_identity_gets_no_request(pair):
         hops.app()
 
 
-def test_plaintext_at_the_inbound_listener_reaches_nobody(pair):
+def test_plaintext_at_the_inbound_listener_does_not_reach_the_application(pair):
     hops = pair.hops()
     client = Peer(socket.create_connection((hops.address, hops.inbound_port)))
     client.send(GET)
@@ -45,7 +45,7 @@ def ask_as(hops, leaf):
     client.read(1)
 
 
-def test_a_client_of_another_authority_is_refused(pair):
+def test_a_client_of_another_ca_is_rejected(pair):
     hops = pair.hops()
     stranger = Authority("99999999-2222-3333-4444-555555555555")
     with pytest.raises(OSError):
@@ -75,7 +75,7 @@ def test_a_retired_root_ends_only_the_connections_that_it_verified(pair, protoco
     assert renewed.read_message()[1] == b"ok"
 
 
-def test_an_expired_client_is_refused(pair):
+def test_an_expired_client_is_rejected(pair):
     hops = pair.hops()
     leaf = pair.authority.leaf("web", not_before_s=time.time() - 50, not_after_s=time.time() - 5)
     with pytest.raises(OSError):
@@ -112,7 +112,7 @@ def test_sessions_are_never_resumed(pair):
     assert session is None or not session.has_ticket
 
 
-def test_an_endpoint_that_fails_verification_is_passed_over_for_one_that_passes(pair):
+def test_an_endpoint_that_fails_verification_is_skipped(pair):
     hops = pair.hops()
     impostor = pair.hops()
     impostor_config = pair.authority.two_hops(

@@ -11,7 +11,7 @@ PIECE_BYTES = 100_000  # below what malloc maps on its own
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc keeps what is freed")
-def test_what_a_flood_took_is_given_back_even_when_it_was_looked_for_in_vain_before():
+def test_memory_is_released_after_a_flood_even_if_an_earlier_attempt_freed_none():
     ctypes.PyDLL(None).malloc_trim(0)  # what earlier tests have freed would be used again
     freed = FreedMemory()
     before = resident_bytes()

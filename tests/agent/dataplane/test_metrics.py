@@ -29,7 +29,7 @@ from tests.support.host.deadlines import DEADLINE_S
 LABELS = {"direction": "outbound", "upstream": "api", "envoy_listener_address": "x", "local_cluster": "web"}
 
 
-def test_routes_endpoints_and_flags_beyond_the_limit_count_as_others():
+def test_routes_endpoints_and_flags_beyond_the_limit_count_as_other():
     listener, target = ListenerMetrics(LABELS), TargetMetrics({})
     for number in range(ROUTES_MAX + 5):
         listener.route(f"r{number}").classes[2] += 1
@@ -43,7 +43,7 @@ def test_routes_endpoints_and_flags_beyond_the_limit_count_as_others():
     assert (len(listener.flags), listener.flags[OTHER]) == (FLAGS_MAX + 1, 5)
 
 
-def test_what_left_the_configuration_is_no_longer_counted():
+def test_series_removed_from_the_configuration_are_dropped():
     listener, target = ListenerMetrics(LABELS), TargetMetrics({})
     kept = listener.route("kept")
     listener.route("gone")
@@ -55,7 +55,7 @@ def test_what_left_the_configuration_is_no_longer_counted():
     assert list(target.endpoints) == ["b"]
 
 
-def test_flags_that_came_together_are_counted_one_by_one():
+def test_combined_flags_are_counted_separately():
     listener = ListenerMetrics(LABELS)
     listener.flagged("URX,UF")
     listener.flagged("UF")
@@ -63,7 +63,7 @@ def test_flags_that_came_together_are_counted_one_by_one():
     assert counted == {"URX": 1, "UF": 2}
 
 
-def test_text_groups_samples_by_metric_and_says_what_did_not_fit(monkeypatch):
+def test_the_text_groups_samples_by_metric_and_reports_overflow(monkeypatch):
     monkeypatch.setattr("agent.dataplane.telemetry.exposition.SERIES_MAX", 3)
     exposition = Exposition()
     exposition.add([("b", {"x": 'a"\n\\'}, 1.0), ("a_active", {}, 2.0)])
@@ -75,7 +75,7 @@ def test_text_groups_samples_by_metric_and_says_what_did_not_fit(monkeypatch):
     assert exposition.counters[sample_name("b", {})] == 3.0
 
 
-def test_what_several_listeners_count_of_one_service_adds_up():
+def test_counts_of_several_listeners_for_one_service_add_up():
     exposition = Exposition()
     for value in (2.0, 3.0):
         exposition.add([("b", {"x": "y"}, value)])
@@ -121,7 +121,7 @@ def test_two_sidecars_of_one_service_are_one_series_to_otlp():
     assert [point.as_double for point in metrics["c_total"].sum.data_points] == [10.0]
 
 
-def test_the_environment_says_how_often(monkeypatch):
+def test_the_environment_sets_the_export_interval(monkeypatch):
     monkeypatch.delenv("OTEL_METRIC_EXPORT_INTERVAL", raising=False)
     assert interval_from_environment() == 60.0
     monkeypatch.setenv("OTEL_METRIC_EXPORT_INTERVAL", "5000")
@@ -132,7 +132,7 @@ def test_the_environment_says_how_often(monkeypatch):
     assert interval_from_environment() == 60.0
 
 
-def test_samples_are_sent_each_interval_to_the_collector_of_the_moment():
+def test_samples_are_sent_each_interval_to_the_current_collector():
     bodies = []
 
     class Handler(http.server.BaseHTTPRequestHandler):

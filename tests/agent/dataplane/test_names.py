@@ -40,7 +40,7 @@ class Resolver(trio.abc.HostnameResolver):
         raise NotImplementedError
 
 
-async def test_names_are_kept_fresh_and_the_last_answer_survives_failures(autojump_clock, nursery):
+async def test_names_are_refreshed_and_the_last_result_survives_failures(autojump_clock, nursery):
     resolver = Resolver({"api.test": "10.0.0.1", "stuck.test": None})
     trio.socket.set_custom_hostname_resolver(resolver)
     moved = []
@@ -72,7 +72,7 @@ async def test_names_are_kept_fresh_and_the_last_answer_survives_failures(autoju
     nursery.cancel_scope.cancel()
 
 
-def test_names_are_wanted_for_as_long_as_a_sidecar_dials_them():
+def test_names_are_resolved_only_while_a_sidecar_dials_them():
     tables, authority = Tables(Reactor(clock=time.monotonic), random.Random(1)), Authority()
     leaf = authority.leaf("web")
 

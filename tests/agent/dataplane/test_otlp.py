@@ -55,7 +55,7 @@ def logs_to(server, scheme="http"):
     return OtlpSender("logs", f"{scheme}://127.0.0.1:{server.server_port}", lambda lines: b"".join(lines))
 
 
-def test_a_collector_that_names_a_time_is_asked_again_then(collector, monkeypatch):
+def test_a_collectors_retry_after_is_honoured(collector, monkeypatch):
     server, answers, asked = collector
     answers += [(429, {"Retry-After": "7"}, b""), (503, {}, b"")]
     sender, waits = logs_to(server), []
@@ -68,7 +68,7 @@ def test_a_collector_that_names_a_time_is_asked_again_then(collector, monkeypatc
     assert sender.dropped == 0
 
 
-def test_a_time_to_try_again_is_seconds_or_a_date():
+def test_retry_after_is_seconds_or_a_date():
     assert otlp._retry_after_s("120") == 120.0
     assert 50 < otlp._retry_after_s(email.utils.formatdate(time.time() + 60, usegmt=True)) <= 60
     assert otlp._retry_after_s("99999") == otlp.RETRY_AFTER_S_MAX
@@ -76,7 +76,7 @@ def test_a_time_to_try_again_is_seconds_or_a_date():
         assert otlp._retry_after_s(nothing) == 0.0
 
 
-def test_what_a_collector_rejects_of_a_batch_is_lost_and_told(collector):
+def test_a_partially_rejected_batch_is_dropped_and_reported(collector):
     server, answers, asked = collector
     partly = ExportLogsServiceResponse()
     partly.partial_success.rejected_log_records = 2
@@ -95,7 +95,7 @@ def test_what_a_collector_rejects_of_a_batch_is_lost_and_told(collector):
     assert (sender.dropped, len(asked)) == (3, 2)
 
 
-def test_a_collector_of_a_private_authority_is_trusted_when_its_certificate_is_named(collector, monkeypatch, tmp_path):
+def test_a_collector_with_a_private_ca_is_trusted_when_its_certificate_is_configured(collector, monkeypatch, tmp_path):
     server, _, asked = collector
     own = Recipe(
         names=(IPAddress(ipaddress.ip_address("127.0.0.1")),), names_critical=False, subject="collector",
@@ -177,7 +177,7 @@ def test_a_list_of_exporters_that_contains_otlp_exports(monkeypatch):
     assert (collector_url("traces", "http://c"), collector_url("logs", "http://c")) == ("http://c/v1/traces", "")
 
 
-def test_a_signals_own_variables_win(monkeypatch):
+def test_per_signal_variables_take_precedence(monkeypatch):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "X-Key=a%20b,,bad,split=a%0Ab,no name=c")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "x-key=c")
     assert (headers("logs"), headers("traces")) == ({"x-key": "a b"}, {"x-key": "c"})
@@ -191,7 +191,7 @@ def test_a_signals_own_variables_win(monkeypatch):
     assert collector_url("traces", base) == ""
 
 
-def test_all_signals_say_the_same_about_who_sends(monkeypatch):
+def test_all_signals_have_the_same_resource_attributes(monkeypatch):
     monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "team=shop,host.name=web%2D1,service.name=edge")
     otlp._resource.cache_clear()
     span = Span(TraceContext(1, 2, None), "api", "inbound GET", True, 1, 2, "", {})
@@ -208,7 +208,7 @@ def test_all_signals_say_the_same_about_who_sends(monkeypatch):
     assert len({one["service.instance.id"] for one in told}) == 1
 
 
-def test_spans_of_several_services_come_apart_and_say_who_failed():
+def test_spans_are_grouped_by_service_and_show_which_side_failed():
     def span(service, error, *, inbound, parent=None):
         return Span(TraceContext(7, 8, parent), service, "x", inbound, 1, 2, error, {"n": 1, "t": "a"})
 
@@ -229,6 +229,6 @@ def test_spans_of_several_services_come_apart_and_say_who_failed():
         (200, "OK", "", ""), (200, "NOT_FOUND", "NOT_FOUND", ""), (200, "INTERNAL", "INTERNAL", "INTERNAL"),
     ],
 )  # fmt: skip
-def test_servers_are_not_to_blame_for_what_callers_ask_for(status, called, of_caller, of_server):
+def test_client_errors_do_not_mark_server_spans_as_failed(status, called, of_caller, of_server):
     found = error_of(status, called, inbound=False), error_of(status, called, inbound=True)
     assert found == (of_caller, of_server)

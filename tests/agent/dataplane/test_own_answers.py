@@ -157,7 +157,7 @@ class Way:
         await trio.serve_listeners(lead, [trio.SocketListener(trio.socket.from_stdlib_socket(self._socket))])
 
 
-async def test_whoever_stays_has_its_own_answer_among_callers_that_leave(autojump_clock, world_of, nursery):
+async def test_each_caller_gets_its_own_response_while_others_cancel(autojump_clock, world_of, nursery):
     way = Way()
     world = world_of(target={"endpoints": (way.endpoint,)})
     nursery.start_soon(way.lead_to, world.address)

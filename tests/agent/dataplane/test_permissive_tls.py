@@ -100,7 +100,7 @@ async def test_strict_and_http_listeners_terminate_all_tls(world_of, clock, prot
 
 
 @pytest.mark.parametrize("closes", [False, True])
-async def test_an_incomplete_hello_is_closed(world_of, clock, closes):
+async def test_an_incomplete_client_hello_is_closed(world_of, clock, closes):
     world = world_of(protocol="tcp", mtls="permissive")
     client, started = await world.connect(PUBLIC_PORT), trio.current_time()
     await client.send_all(hello_for("api.example")[:-1])

@@ -33,7 +33,7 @@ def observed(pair, service="api"):
     return next(one for one in reply.listeners if one.service == service)
 
 
-def test_requests_of_one_connection_are_judged_one_by_one(pair):
+def test_requests_of_one_connection_are_authorized_one_by_one(pair):
     permissions = (
         Permission("deny", path=under("/admin")),
         Permission("allow", methods=("GET",), headers=(NamedMatch("x-team", StringMatch("exact", "blue")),)),
@@ -53,7 +53,7 @@ def test_requests_of_one_connection_are_judged_one_by_one(pair):
     assert ask(client, b"/admin") == (200, b"hello")
 
 
-def test_slashes_are_merged_before_rules_are_asked_where_that_is_configured(pair):
+def test_slashes_are_merged_before_authorization_if_configured(pair):
     rule = SourceRule("web", None, (Permission("deny", path=under("/admin")),))
     hops = pair.hops(intentions=(rule,))
     hops.serve(HELLO)
@@ -64,7 +64,7 @@ def test_slashes_are_merged_before_rules_are_asked_where_that_is_configured(pair
     assert ask(client, b"/x%2f..%2fadmin") == (403, DENIED)
 
 
-def test_what_was_upgraded_ends_when_its_request_would_be_refused(pair):
+def test_an_upgraded_connection_ends_when_its_request_would_be_denied(pair):
     first = SourceRule("web", None, (Permission("allow", path=under("/ws")), Permission("allow", path=under("/chat"))))
     hops = pair.hops(default_allow=False, intentions=(first,))
     sides = []
@@ -84,7 +84,7 @@ def test_what_was_upgraded_ends_when_its_request_would_be_refused(pair):
     assert chat_app.read(10) == b"still here"
 
 
-def test_audit_lets_requests_in_counts_them_and_says_so(pair):
+def test_audit_mode_allows_counts_and_logs_requests(pair):
     rule = SourceRule("web", None, (Permission("allow", path=under("/public")),), audit=True)
     counter = 'mesh_intentions_audit_denied_total{destination="api",source="web"}'
     hops = pair.hops(default_allow=False, intentions=(rule, SourceRule("*", "deny", precedence=8)))
@@ -101,7 +101,7 @@ def test_audit_lets_requests_in_counts_them_and_says_so(pair):
     assert ask(hops.tls_client("cart"), b"/public") == (200, b"hello")
 
 
-def test_the_access_log_says_which_rule_decided(pair, tmp_path):
+def test_the_access_log_names_the_deciding_rule(pair, tmp_path):
     log = tmp_path / "access.log"
     rules = (
         SourceRule("web", None, (Permission("deny", path=under("/admin")), Permission("allow", path=under("/")))),
@@ -140,14 +140,14 @@ def test_an_audited_tcp_service_takes_connections_and_counts_them(pair):
 
 
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
-def test_a_strict_port_refuses_plain_connections(pair, protocol):
+def test_a_strict_port_rejects_plain_connections(pair, protocol):
     hops = pair.hops(protocol=protocol)
     client = plain_client(hops)
     client.send(GET % (b"/", b""))
     assert client.was_reset() or client.at_end()
 
 
-def test_a_permissive_port_takes_both_and_plain_callers_are_nobody(pair):
+def test_a_permissive_port_accepts_both_and_plain_callers_have_no_identity(pair):
     rules = (
         SourceRule("web", "allow"),
         SourceRule("*", None, (Permission("allow", path=under("/open")),), precedence=8),
@@ -169,14 +169,14 @@ def test_a_permissive_port_takes_both_and_plain_callers_are_nobody(pair):
     assert sources["", "/closed"] == (0, 1)
 
 
-def test_a_plain_caller_cannot_bring_a_certificate_with_it(pair):
+def test_a_plain_caller_cannot_forge_a_certificate_header(pair):
     hops = pair.hops(mtls="permissive", forward_client_cert="append_forward")
     client = plain_client(hops)
     client.send(GET % (b"/", b"X-Forwarded-Client-Cert: By=me;URI=spiffe://forged\r\n"))
     assert b"x-forwarded-client-cert" not in hops.app().read_head().lower()
 
 
-def test_a_connection_to_a_permissive_port_that_says_nothing_leaves_nothing_behind(pair):
+def test_a_silent_connection_to_a_permissive_port_leaks_nothing(pair):
     hops = pair.hops(mtls="permissive", connections_max=2)
     for _ in range(6):
         plain_client(hops).close()
@@ -236,7 +236,7 @@ def test_plain_relays_end_with_permissive_mode_and_others_go_on(pair):
     assert app.read(2) == b"yz"
 
 
-def test_connections_from_before_another_protocol_end_when_a_rule_forbids_them(pair):
+def test_connections_from_before_a_protocol_change_end_when_a_rule_denies_them(pair):
     hops = pair.hops(protocol="tcp")
     relay = hops.client()
     relay.send(b"x")
@@ -250,7 +250,7 @@ def test_connections_from_before_another_protocol_end_when_a_rule_forbids_them(p
     assert app.at_end()
 
 
-def test_what_was_upgraded_before_another_protocol_ends_when_a_rule_forbids_it(pair):
+def test_connections_upgraded_before_a_protocol_change_end_when_a_rule_denies_them(pair):
     hops = pair.hops()
     client = hops.client()
     client.send(GET % (b"/", UPGRADE))
@@ -297,7 +297,7 @@ def test_the_callers_certificate_is_forwarded_as_configured(pair, mode, expected
     assert got == (expected.format(own=own) if expected is not None else None)
 
 
-def test_connections_from_before_forwarding_was_asked_for_forward_too(pair):
+def test_enabling_certificate_forwarding_applies_to_open_connections(pair):
     hops = pair.hops()
     client = hops.tls_client("web")
     client.send(GET % (b"/", b""))
@@ -310,7 +310,7 @@ def test_connections_from_before_forwarding_was_asked_for_forward_too(pair):
     assert "URI=" + pair.authority.spiffe_id("web") in app.read_head().decode()
 
 
-def test_the_worker_remembers_who_called(pair):
+def test_the_worker_records_its_callers(pair):
     rules = (SourceRule("web", None, (Permission("deny", path=under("/admin")),)), SourceRule("cart", "deny"))
     hops = pair.hops(default_allow=True, intentions=rules)
     hops.serve(HELLO)

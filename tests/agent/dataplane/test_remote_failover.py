@@ -123,7 +123,7 @@ class SniRelay:
             nursery.start_soon(copy, far, stream)
 
 
-async def test_requests_move_on_in_order_without_a_failure_and_come_back(autojump_clock):
+async def test_requests_fail_over_in_order_without_errors_and_fail_back(autojump_clock):
     async with datacenters(5, 3, 1) as (dc1, dc2, dc3):
         await dc1.apply(HTTP, FAILOVER)
         assert await sites(dc1) == {"dc1"}
@@ -186,7 +186,7 @@ async def test_each_side_counts_a_remote_service_apart_from_the_local_one(autoju
         assert edges(dc2) == ({("web", "api"): 1, ("web@dc1", "api"): 4}, {("web@dc1", "api"): 1})
 
 
-async def test_gateways_spread_requests_and_a_dead_one_costs_nothing(autojump_clock):
+async def test_gateways_spread_requests_and_a_dead_one_fails_none(autojump_clock):
     async with datacenters(0, 4) as (dc1, dc2), trio.open_nursery() as nursery:
         first, second = relays = SniRelay(dc2), SniRelay(dc2)
         for relay in relays:
@@ -260,7 +260,7 @@ async def test_when_all_are_suspended_the_local_instance_is_tried_first(autojump
     assert {target.fail_over(None, ()).id for _ in range(10)} == {"0"}
 
 
-async def test_an_endpoint_is_reported_as_unreachable_until_a_trial_succeeds(autojump_clock):
+async def test_an_endpoint_is_reported_as_unreachable_until_a_probe_succeeds(autojump_clock):
     target = PooledTarget(Reactor(), random.Random(0), TargetMetrics({"envoy_cluster_name": "api"}), Names())
     endpoints = (EndpointConfig("far", "192.0.2.1", 1),)
     target.update(TargetConfig("api@dc2", (), endpoints=endpoints, service="api", spans_clusters=True))

@@ -58,7 +58,7 @@ def test_a_name_matches_in_every_datacenter_and_in_no_peer(hops):
     assert [status(hops, one) for one in (None, WEST, PARTNER)] == [200, 200, 403]
 
 
-def test_an_intention_for_a_peer_allows_nobody_else(hops):
+def test_an_intention_for_a_peer_allows_no_other_caller(hops):
     configure(hops, ("peer:partner/web", "allow"))
     assert [status(hops, one) for one in (None, WEST, PARTNER)] == [403, 403, 200]
 

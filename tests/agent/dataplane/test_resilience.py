@@ -58,7 +58,7 @@ CONDITIONS = [
 
 
 @pytest.mark.parametrize(("condition", "first"), CONDITIONS)
-async def test_each_condition_leads_to_another_try(autojump_clock, world, condition, first):
+async def test_each_retry_condition_causes_a_retry(autojump_clock, world, condition, first):
     backend = world.backend(first, answer())
     world.apply(world.target("api", backend, retry=RetryPolicy((condition,), statuses=(418,))))
     status, _head, body = await world.ask(b"POST / HTTP/1.1\r\nhost: api\r\ncontent-length: 4\r\n\r\nbody")
@@ -68,7 +68,7 @@ async def test_each_condition_leads_to_another_try(autojump_clock, world, condit
 
 
 @pytest.mark.parametrize(("condition", "first"), [("connect-failure", answer(500, b"")), ("reset", answer(503, b""))])
-async def test_what_no_condition_names_is_passed_on(autojump_clock, world, condition, first):
+async def test_a_response_that_matches_no_retry_condition_is_forwarded(autojump_clock, world, condition, first):
     backend = world.backend(first, answer())
     world.apply(world.target("api", backend, retry=RetryPolicy((condition,))))
     assert (await world.ask())[0] in (500, 503)
@@ -83,7 +83,7 @@ async def test_a_retry_takes_another_endpoint_when_there_is_one(autojump_clock, 
     assert [len(backend.requests) for backend in backends] == [1, 1, 1]
 
 
-async def test_a_retry_stays_where_its_hash_leads_when_the_policy_skips_nobody(autojump_clock, world):
+async def test_a_retry_keeps_its_hashed_endpoint_unless_the_policy_skips_tried_ones(autojump_clock, world):
     backends = [world.backend(answer(503, b"")) for _ in range(3)]
     retry = RetryPolicy(("5xx",), retries=2, skip_tried=False)
     balancing = LoadBalancing("ring_hash", hash_policies=(HashPolicy("source_ip"),))
@@ -101,7 +101,7 @@ async def test_tcp_connections_of_one_source_address_reach_one_endpoint(autojump
     assert sorted(backend.connections for backend in backends) == [0, 0, 12]
 
 
-async def test_a_complete_answer_that_is_not_passed_on_leaves_its_connection_in_use(autojump_clock, world):
+async def test_a_complete_discarded_response_keeps_its_connection_reusable(autojump_clock, world):
     backend = world.backend(*[answer(503, b"no"), answer()] * 3)
     world.apply(world.target("api", backend, retry=RetryPolicy(("5xx",))))
     for _ in range(3):
@@ -130,7 +130,7 @@ async def test_a_request_that_reached_a_sidecar_but_no_application_goes_to_anoth
     assert down.requests
 
 
-async def test_only_the_callee_itself_says_that_it_was_not_reached(autojump_clock, world):
+async def test_only_the_destinations_sidecar_can_report_an_unreachable_application(autojump_clock, world):
     """An application that passes on answers may have got it from somebody else, after it had acted on the request."""
     backends = [world.backend(answer(503, b"no", b"mesh-unreached: spiffe://mesh.consul/other")) for _ in range(2)]
     world.apply(world.target("api", *backends, expected_spiffe_ids=(API,)))
@@ -148,7 +148,7 @@ async def test_connect_failures_go_to_other_endpoints_under_every_policy_of_a_ro
         assert (await world.ask())[0] == 200
 
 
-async def test_three_tries_that_time_out_are_504_with_both_flags(autojump_clock, world):
+async def test_three_attempts_that_time_out_are_504_with_both_flags(autojump_clock, world):
     backend = world.backend(HANG)
     retry = RetryPolicy(("5xx",), retries=2, per_try_timeout_s=0.1)
     world.apply(world.target("api", backend, retry=retry, request_timeout_s=5.0))
@@ -161,7 +161,7 @@ async def test_three_tries_that_time_out_are_504_with_both_flags(autojump_clock,
     assert (exchange.flags, exchange.attempts, exchange.details) == ("URX,UT", 3, "upstream_per_try_timeout")
 
 
-async def test_the_request_timeout_spans_all_tries_and_is_not_retried(autojump_clock, world):
+async def test_the_request_timeout_spans_all_attempts_and_is_not_retried(autojump_clock, world):
     backend = world.backend(HANG)
     retry = RetryPolicy(("5xx",), retries=10, per_try_timeout_s=1.0)
     world.apply(world.target("api", backend, retry=retry, request_timeout_s=2.5))
@@ -174,7 +174,7 @@ async def test_the_request_timeout_spans_all_tries_and_is_not_retried(autojump_c
     assert 2 <= exchange.attempts <= 3
 
 
-async def test_a_per_try_timeout_ends_with_the_head(autojump_clock, world):
+async def test_a_per_try_timeout_ends_at_the_response_headers(autojump_clock, world):
     backend = world.backend((0.5, b"HTTP/1.1 200 X\r\ncontent-length: 2\r\n\r\n"))
     world.apply(world.target("api", backend, retry=RetryPolicy(("5xx",), per_try_timeout_s=1.0), request_timeout_s=9.0))
     stream = await world.connect()
@@ -192,7 +192,7 @@ async def test_a_body_past_the_buffer_is_sent_on_and_not_retried(autojump_clock,
     assert [body for _head, body in backend.requests] == [b"hello world"]
 
 
-async def test_a_hedged_try_races_the_first_and_the_loser_is_reset(autojump_clock, world):
+async def test_a_hedged_attempt_races_the_first_and_the_loser_is_reset(autojump_clock, world):
     slow, quick = world.backend((3.0, answer(200, b"slow"))), world.backend((0.2, answer(200, b"quick")))
     retry = RetryPolicy(("5xx",), per_try_timeout_s=1.0, hedge_on_per_try_timeout=True)
     balancing = LoadBalancing("round_robin")
@@ -209,7 +209,7 @@ async def test_a_hedged_try_races_the_first_and_the_loser_is_reset(autojump_cloc
     assert world.service().target.breaker.retries == 0
 
 
-async def test_a_hedged_try_that_fails_leaves_the_first_one_going(autojump_clock, world):
+async def test_a_failed_hedged_attempt_leaves_the_first_running(autojump_clock, world):
     slow, bad = world.backend((3.0, answer(200, b"slow"))), world.backend((0.2, answer(503, b"")))
     retry = RetryPolicy(("5xx",), per_try_timeout_s=1.0, hedge_on_per_try_timeout=True)
     world.apply(world.target("api", slow, bad, retry=retry, load_balancing=LoadBalancing("round_robin")))
@@ -225,7 +225,7 @@ def hedging(**fields):
     return RetryPolicy(per_try_timeout_s=1.0, hedge_on_per_try_timeout=True, backoff_base_s=0.0, **fields)
 
 
-async def test_a_hedged_try_on_an_idle_connection_that_is_just_closed_is_made_again(autojump_clock, world):
+async def test_a_hedged_attempt_on_a_just_closed_idle_connection_is_repeated(autojump_clock, world):
     late = (0.1, answer())
     backend = world.backend(late, late, HANG, CLOSE, answer())
     world.apply(world.target("api", backend, retry=hedging(), request_timeout_s=5.0))
@@ -236,7 +236,7 @@ async def test_a_hedged_try_on_an_idle_connection_that_is_just_closed_is_made_ag
     assert len(backend.requests) == 5
 
 
-async def test_once_a_hedged_try_answers_no_other_one_does(autojump_clock, world):
+async def test_only_the_first_hedged_attempt_to_respond_is_used(autojump_clock, world):
     half = b"HTTP/1.1 200 X\r\ncontent-length: 6\r\n\r\nhal"
     backend = world.backend(HANG, (2.0, half), (1.5, answer(200, b"other")))
     world.apply(world.target("api", backend, retry=hedging(retries=2)))
@@ -250,7 +250,7 @@ async def test_once_a_hedged_try_answers_no_other_one_does(autojump_clock, world
     assert world.service().target.breaker.requests == 1
 
 
-async def test_a_slow_try_is_hedged_whatever_answers_are_retried(autojump_clock, world):
+async def test_a_slow_attempt_is_hedged_regardless_of_the_retry_conditions(autojump_clock, world):
     """Envoy does the same: the policy says which answers are worth another try, the time-out is enough by itself."""
     backend = world.backend((9.0, answer(200, b"slow")), answer(200, b"quick"))
     retry = hedging(conditions=("retriable-status-codes",), statuses=(418,))
@@ -258,14 +258,14 @@ async def test_a_slow_try_is_hedged_whatever_answers_are_retried(autojump_clock,
     assert (await world.ask())[2] == b"quick"
 
 
-async def test_a_first_try_that_breaks_off_waits_for_its_hedge(autojump_clock, world):
+async def test_a_failed_first_attempt_waits_for_its_hedge(autojump_clock, world):
     backend = world.backend((1.5, CLOSE), (1.0, answer(200, b"hedge")))
     retry = hedging(conditions=("retriable-status-codes",), statuses=(418,))
     world.apply(world.target("api", backend, retry=retry))
     assert (await world.ask())[2] == b"hedge"
 
 
-async def test_a_further_try_that_finds_no_room_waits_for_its_hedge(autojump_clock, world):
+async def test_a_retry_over_the_limit_waits_for_its_hedge(autojump_clock, world):
     backend = world.backend((1.5, answer(503, b"")), (2.0, answer(200, b"hedge")), (9.0, answer(200, b"another's")))
     limits = LimitsConfig(requests_max=2)
     world.apply(world.target("api", backend, limits=limits, retry=hedging(conditions=("5xx",), retries=2)))
@@ -281,7 +281,7 @@ async def test_a_further_try_that_finds_no_room_waits_for_its_hedge(autojump_clo
     assert answers == [b"hedge", b"another's"]
 
 
-async def test_further_tries_pass_over_the_endpoints_of_hedges_too(autojump_clock, world):
+async def test_retries_also_skip_the_endpoints_of_hedges(autojump_clock, world):
     backends = [world.backend((3.0, answer(503, b""))) for _ in range(4)]
     world.apply(world.target("api", *backends, retry=hedging(conditions=("5xx",), retries=3)))
     assert (await world.ask())[0] == 503
@@ -312,7 +312,7 @@ async def test_retries_are_bounded_by_the_budget(autojump_clock, world):
     assert world.service().target.breaker.retries == 0
 
 
-async def test_a_token_budget_is_fed_by_requests(autojump_clock, world):
+async def test_requests_refill_a_token_budget(autojump_clock, world):
     backend = world.backend(answer(503, b""))
     budget = RetryBudget("tokens", ratio=0.5, min_retries_per_s=0.0)
     world.apply(world.target("api", backend, retry_budget=budget, retry=RetryPolicy(("5xx",), backoff_base_s=0.0)))
@@ -321,7 +321,7 @@ async def test_a_token_budget_is_fed_by_requests(autojump_clock, world):
     assert len(backend.requests) == 6 + 3
 
 
-async def test_over_its_limits_a_target_answers_at_once(autojump_clock, world):
+async def test_a_target_over_its_limits_responds_immediately(autojump_clock, world):
     backend = world.backend((1.0, answer()))
     limits = LimitsConfig(connections_max=1, pending_requests_max=1)
     world.apply(world.target("api", backend, limits=limits, retry=RetryPolicy(("5xx",), retries=3)))
@@ -341,7 +341,7 @@ async def test_over_its_limits_a_target_answers_at_once(autojump_clock, world):
     assert sum(exchange.flags == "UO" for exchange in watched.exchanges) == 2
 
 
-async def test_requests_max_counts_what_is_under_way(autojump_clock, world):
+async def test_requests_max_counts_requests_in_flight(autojump_clock, world):
     backend = world.backend((1.0, answer()))
     world.apply(world.target("api", backend, limits=LimitsConfig(requests_max=2)))
     statuses = []
@@ -356,7 +356,7 @@ async def test_requests_max_counts_what_is_under_way(autojump_clock, world):
     assert world.service().target.breaker.requests == 0
 
 
-async def test_requests_that_wait_for_a_connection_are_pending_and_not_under_way(autojump_clock, world):
+async def test_requests_that_wait_for_a_connection_count_as_pending_and_not_in_flight(autojump_clock, world):
     """Envoy answers all of them, too."""
     backend = world.backend((1.0, answer()))
     limits = LimitsConfig(connections_max=1, pending_requests_max=9, requests_max=2)
@@ -393,7 +393,7 @@ async def test_an_endpoint_that_fails_is_ejected_and_comes_back_on_a_tick(autoju
     assert len(bad.requests) == 4
 
 
-async def test_an_ejected_instance_that_moves_begins_anew(autojump_clock, world):
+async def test_an_ejected_instance_with_a_new_address_starts_fresh(autojump_clock, world):
     """One that was started again, on another port, is not the one that failed."""
     failing, moved = world.backend(answer(500, b"")), world.backend()
     balancing = LoadBalancing(panic_threshold=0.0)
@@ -426,7 +426,7 @@ async def ask_grpc(world):
         {"probation": Probation(failures=3, penalty_min_s=60.0)},
     ],
 )
-async def test_grpc_statuses_in_trailers_count_and_answers_of_our_own_are_grpc(autojump_clock, world, watch):
+async def test_grpc_statuses_in_trailers_count_and_local_replies_are_grpc(autojump_clock, world, watch):
     codes = (14, 14, 0, 14, 14, 14, 0)
     backend = world.backend(*map(grpc_answer, codes))
     world.apply(world.target("api", backend, load_balancing=LoadBalancing(panic_threshold=0.0), **watch))
@@ -437,7 +437,9 @@ async def test_grpc_statuses_in_trailers_count_and_answers_of_our_own_are_grpc(a
 
 
 @pytest.mark.parametrize(("panic_threshold", "expected"), [(0.0, 503), (50.0, 500)])
-async def test_when_all_are_ejected_panic_decides(autojump_clock, world, panic_threshold, expected):
+async def test_the_panic_threshold_applies_when_all_endpoints_are_ejected(
+    autojump_clock, world, panic_threshold, expected
+):
     backend = world.backend(answer(500, b""))
     outlier = OutlierDetection(consecutive_5xx=2, max_ejection_percent=100)
     balancing = LoadBalancing(panic_threshold=panic_threshold)
@@ -463,7 +465,7 @@ async def test_connecting_that_fails_after_its_request_timed_out_counts_against_
         await trio.sleep(5.0)  # until the last of them has given up
 
 
-async def test_an_endpoint_that_callers_give_up_on_looks_slow(autojump_clock, world):
+async def test_an_endpoint_whose_requests_are_cancelled_counts_as_slow(autojump_clock, world):
     stuck, quick = world.backend((3600.0, answer())), world.backend((0.02, answer()))
     world.apply(world.target("api", stuck, quick, load_balancing=LoadBalancing("peak_ewma")))
     for _ in range(30):
@@ -476,7 +478,7 @@ async def test_an_endpoint_that_callers_give_up_on_looks_slow(autojump_clock, wo
     assert len(quick.requests) >= 28
 
 
-async def test_an_endpoint_that_refuses_at_once_does_not_look_quick(autojump_clock, world):
+async def test_an_endpoint_that_refuses_connections_does_not_count_as_fast(autojump_clock, world):
     down, quick = world.backend(answer(503, b"")), world.backend((0.02, answer()))
     world.apply(world.target("api", down, quick, load_balancing=LoadBalancing("peak_ewma")))
     for _ in range(30):
@@ -484,7 +486,7 @@ async def test_an_endpoint_that_refuses_at_once_does_not_look_quick(autojump_clo
     assert len(down.requests) <= 1
 
 
-async def test_probation_admits_one_request_after_the_penalty(autojump_clock, world):
+async def test_failure_accrual_admits_one_probe_after_the_penalty(autojump_clock, world):
     backend = world.backend(*[answer(500, b"")] * 2, answer())
     probation = Probation(failures=2, penalty_min_s=2.0, jitter_ratio=0.0)
     balancing = LoadBalancing(panic_threshold=0.0)
@@ -502,7 +504,7 @@ async def test_endpoints_whose_checks_fail_are_left_out(autojump_clock, world):
     assert (len(failing.requests), len(passing.requests)) == (0, 6)
 
 
-async def test_connections_are_replaced_after_so_many_requests(autojump_clock, world):
+async def test_connections_are_replaced_after_the_maximum_number_of_requests(autojump_clock, world):
     backend = world.backend()
     world.apply(world.target("api", backend, pool=PoolPolicy(requests_max=2)))
     stream = await world.connect()
@@ -511,7 +513,7 @@ async def test_connections_are_replaced_after_so_many_requests(autojump_clock, w
     assert backend.connections == 3
 
 
-async def test_silence_is_408_while_the_request_is_owed_and_504_after(autojump_clock, world):
+async def test_an_idle_timeout_is_408_during_the_request_and_504_after_it(autojump_clock, world):
     backend = world.backend(HANG)
     world.apply(world.target("api", backend, request_timeout_s=0.0))
     watched = Watched(world)
@@ -524,7 +526,7 @@ async def test_silence_is_408_while_the_request_is_owed_and_504_after(autojump_c
     assert [exchange.flags for exchange in watched.exchanges] == ["SI", "SI"]
 
 
-async def test_a_listener_s_rate_limit(autojump_clock, world):
+async def test_a_listener_enforces_its_rate_limit(autojump_clock, world):
     backend = world.backend()
     limit = RateLimit(2, 1, 1.0, response_headers=(("x-limit", "2"),))
     world.apply(world.target("api", backend), rate_limit=limit)
@@ -537,7 +539,7 @@ async def test_a_listener_s_rate_limit(autojump_clock, world):
     assert (await world.ask())[0] == 200
 
 
-async def test_a_tcp_listener_s_rate_limit_closes_connections(autojump_clock, world):
+async def test_a_tcp_listeners_rate_limit_closes_connections(autojump_clock, world):
     backend = world.backend()
     world.apply(world.target("api", backend), protocol="tcp", rate_limit=RateLimit(1, 1, 3600.0))
     assert (await world.ask())[0] == 200
@@ -554,7 +556,7 @@ async def test_a_tcp_listener_s_rate_limit_closes_connections(autojump_clock, wo
         {"load_balancing": LoadBalancing("peak_ewma")},
     ],
 )
-async def test_an_endpoint_that_takes_no_tcp_connections_is_left_alone(autojump_clock, world, watch):
+async def test_an_endpoint_that_refuses_tcp_connections_is_ejected(autojump_clock, world, watch):
     backend = world.backend()
     world.apply(world.target("api", world.dead_endpoint(), backend, **watch), protocol="tcp")
     for _ in range(20):
@@ -562,7 +564,7 @@ async def test_an_endpoint_that_takes_no_tcp_connections_is_left_alone(autojump_
     assert 1 <= world.counter("envoy_cluster_upstream_cx_connect_fail") <= 2
 
 
-async def test_a_tcp_connection_decides_for_an_endpoint_on_probation(autojump_clock, world):
+async def test_a_tcp_connection_serves_as_the_probe_of_failure_accrual(autojump_clock, world):
     endpoint = world.dead_endpoint()
     probation = Probation(failures=1, penalty_min_s=2.0, jitter_ratio=0.0)
     balancing = LoadBalancing(panic_threshold=0.0)

@@ -44,7 +44,7 @@ async def settled(backend, count):
             await trio.sleep(0.1)
 
 
-async def test_requests_follow_rules_to_their_targets_and_none_is_404(autojump_clock, world):
+async def test_requests_follow_rules_to_their_targets_and_no_match_is_404(autojump_clock, world):
     api, other = world.backend(), world.backend(answer(200, b"other"))
     rules = (forward("other", matches=prefix("/other")), forward("api", matches=prefix("/api")))
     world.apply(world.target("api", api), world.target("other", other), rules=rules)
@@ -76,7 +76,7 @@ async def test_paths_hosts_and_headers_are_rewritten_both_ways(autojump_clock, w
     assert b"x-gone" not in head
 
 
-async def test_redirects_and_direct_responses_are_given_here(autojump_clock, world):
+async def test_the_proxy_serves_redirects_and_direct_responses(autojump_clock, world):
     backend = world.backend()
     rules = (
         Rule(Redirect(302, host="else.where"), matches=prefix("/go")),
@@ -89,7 +89,7 @@ async def test_redirects_and_direct_responses_are_given_here(autojump_clock, wor
     assert backend.requests == []
 
 
-async def test_every_response_says_when_it_was_made(autojump_clock, world):
+async def test_every_response_has_a_date(autojump_clock, world):
     theirs = b"date: Sun, 06 Nov 1994 08:49:37 GMT\r\n"
     backend = world.backend(answer(200, b"", theirs[:-2]), answer())
     world.apply(world.target("api", backend), rules=(Rule(DirectResponse(200), matches=prefix("/own")), forward("api")))
@@ -111,7 +111,7 @@ async def test_a_delay_comes_before_an_abort(autojump_clock, world):
     assert backend.requests == []
 
 
-async def test_a_delay_is_no_part_of_the_time_that_the_request_may_take(autojump_clock, world):
+async def test_an_injected_delay_does_not_count_toward_the_request_timeout(autojump_clock, world):
     backend = world.backend((0.5, answer()), HANG)
     rule = forward("api", delay=Delay(3.0), timeouts=Timeouts(request_s=1.0))
     world.apply(world.target("api", backend), rules=(rule,))
@@ -126,7 +126,7 @@ async def test_a_delay_is_no_part_of_the_time_that_the_request_may_take(autojump
     assert 4.0 <= trio.current_time() - began < 5.0
 
 
-async def test_a_caller_that_leaves_during_a_delay_costs_nothing(autojump_clock, world):
+async def test_a_caller_that_leaves_during_a_delay_causes_no_upstream_request(autojump_clock, world):
     backend = world.backend()
     world.apply(world.target("api", backend), rules=(forward("api", delay=Delay(3.0)),))
     stream = await world.connect()
@@ -139,7 +139,7 @@ async def test_a_caller_that_leaves_during_a_delay_costs_nothing(autojump_clock,
 
 
 @pytest.mark.parametrize(("percent", "least", "most"), [(0.0, 0, 0), (50.0, 20, 80), (100.0, 100, 100)])
-async def test_a_share_of_requests_is_copied(autojump_clock, world, percent, least, most):
+async def test_a_share_of_requests_is_mirrored(autojump_clock, world, percent, least, most):
     api, shadow = world.backend(), world.backend(answer(500, b""))
     rule = forward("api", mirrors=(Mirror("shadow", percent),))
     world.apply(world.target("api", api), world.target("shadow", shadow), rules=(rule,))
@@ -151,7 +151,7 @@ async def test_a_share_of_requests_is_copied(autojump_clock, world, percent, lea
     assert all(b"\r\nhost: api-shadow\r\n" in head for head, _ in shadow.requests)
 
 
-async def test_a_copy_holds_its_body_and_a_dead_or_silent_target_delays_nobody(autojump_clock, world):
+async def test_a_mirror_has_the_body_and_a_failing_mirror_target_delays_no_request(autojump_clock, world):
     api, shadow, silent = world.backend(), world.backend(), world.backend(HANG)
     rule = forward("api", mirrors=(Mirror("dead"), Mirror("silent"), Mirror("shadow")))
     dead = world.target("dead", world.dead_endpoint())
@@ -166,7 +166,7 @@ async def test_a_copy_holds_its_body_and_a_dead_or_silent_target_delays_nobody(a
     assert world.service().router.routing._mirrors.in_flight == 0
 
 
-async def test_copies_wait_for_a_delay_as_the_request_does(autojump_clock, world):
+async def test_mirrors_wait_for_a_delay_like_the_request(autojump_clock, world):
     api, shadow = world.backend(), world.backend()
     rule = forward("api", delay=Delay(3.0), mirrors=(Mirror("shadow"),))
     world.apply(world.target("api", api), world.target("shadow", shadow), rules=(rule,))
@@ -196,7 +196,7 @@ async def test_a_generated_cookie_keeps_a_caller_at_its_endpoint(autojump_clock,
         assert b"set-cookie" not in head
 
 
-async def test_a_route_has_its_own_limits_rules_and_time(autojump_clock, world):
+async def test_a_route_has_its_own_limits_rules_and_timeout(autojump_clock, world):
     backend = world.backend(HANG)
     retry = RetryPolicy(("5xx",), retries=0)
     rules = (
@@ -215,7 +215,7 @@ async def test_a_route_has_its_own_limits_rules_and_time(autojump_clock, world):
     assert (await world.ask(get(b"/limited")))[0] == 429
 
 
-async def test_a_rule_has_one_limit_however_many_matches_it_has_and_whatever_others_are_called(autojump_clock, world):
+async def test_a_rule_has_one_rate_limit_regardless_of_its_matches_and_other_rules_names(autojump_clock, world):
     def limited(*paths):
         matches = tuple(match for path in paths for match in prefix(path))
         action = Forward((WeightedTarget("api"),), prefix_rewrite="/new")  # differs from match to match
@@ -246,7 +246,7 @@ async def test_requests_of_a_route_follow_a_change_of_its_target(autojump_clock,
     assert waits == [b"1000", b"1000", b"2000", b"2000"]
 
 
-async def test_a_preflight_is_answered_and_answers_are_marked(autojump_clock, world):
+async def test_a_cors_preflight_gets_a_local_reply_and_responses_get_cors_headers(autojump_clock, world):
     backend = world.backend()
     cors = Cors((StringMatch("exact", "https://a"),), allow_methods=("GET",))
     world.apply(world.target("api", backend), rules=(forward("api", cors=cors, delay=Delay(3.0)),))
@@ -260,7 +260,7 @@ async def test_a_preflight_is_answered_and_answers_are_marked(autojump_clock, wo
     assert b"access-control-allow-origin: https://a\r\n" in head
 
 
-async def test_override_headers_of_the_application_count_and_go_no_further(autojump_clock, world):
+async def test_override_headers_from_the_application_apply_and_are_not_forwarded(autojump_clock, world):
     backend = world.backend(answer(503, b""), answer())
     world.apply(world.target("api", backend))
     status, _head, _body = await world.ask(get(b"/", b"x-envoy-retry-on: 5xx", b"x-envoy-max-retries: 1"))
@@ -278,7 +278,7 @@ async def test_override_headers_of_the_application_count_and_go_no_further(autoj
         ({}, b"x-envoy-upstream-rq-timeout-ms: 3000", 3000),
     ],
 )
-async def test_endpoints_hear_how_long_their_answer_is_waited_for(autojump_clock, world, retry, given, expected_ms):
+async def test_endpoints_receive_the_expected_timeout(autojump_clock, world, retry, given, expected_ms):
     backend = world.backend()
     world.apply(world.target("api", backend, retry=RetryPolicy(**retry)))
     await world.ask(get(b"/", given))
@@ -286,7 +286,7 @@ async def test_endpoints_hear_how_long_their_answer_is_waited_for(autojump_clock
     assert b"x-envoy-expected-rq-timeout-ms: %d\r\n" % expected_ms in head
 
 
-async def test_what_cannot_be_served_is_refused_and_the_rest_stays(autojump_clock, world):
+async def test_an_invalid_route_is_rejected_and_the_rest_stays(autojump_clock, world):
     backend = world.backend()
     world.apply(world.target("api", backend))
     with pytest.raises(ConfigError, match="nowhere"):

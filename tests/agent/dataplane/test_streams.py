@@ -47,7 +47,7 @@ def read_in_pieces(peer, seed):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_streams_arrive_whole_both_ways_at_once(hops, seed):
+def test_streams_arrive_whole_in_both_directions_concurrently(hops, seed):
     rng = random.Random(seed)
     client, app = hops.client(), hops.app()
     streams = {client: rng.randbytes(rng.randint(1, 6_000_000)), app: rng.randbytes(rng.randint(1, 6_000_000))}
@@ -79,7 +79,7 @@ def fill(peer):
         return bytes(sent)
 
 
-def test_a_reader_that_comes_back_finds_all_that_waited(hops):
+def test_a_resumed_reader_gets_all_buffered_data(hops):
     client, app = hops.client(), hops.app()
     sent = fill(client)
     client.end()
@@ -131,7 +131,7 @@ def test_a_reset_in_the_middle_of_a_stream_reaches_the_other_side(hops, who):
     assert one.was_reset()
 
 
-def test_what_passes_unseen_is_counted(hops):
+def test_spliced_bytes_are_counted(hops):
     before = hops.pair.worker.counter("envoy_tcp_downstream_cx_rx_bytes_total")
     client, app = hops.client(), hops.app()
     sender = threading.Thread(target=send_in_pieces, args=(client, bytes(3_000_000), 1))

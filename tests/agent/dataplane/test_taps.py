@@ -40,7 +40,7 @@ def taps():
     return taps, services, clock
 
 
-def test_only_services_that_a_tap_may_want_are_watched_and_none_afterwards(taps):
+def test_only_services_that_match_a_tap_are_watched_and_only_while_it_runs(taps):
     taps, (web, api), _ = taps
     assert taps.take("a", TapFilter(service="web")) == ((), 0)
     assert web.tap is not None
@@ -58,7 +58,7 @@ def test_only_services_that_a_tap_may_want_are_watched_and_none_afterwards(taps)
     taps.end("a")
 
 
-def test_a_tap_that_nobody_empties_ends_by_itself(taps):
+def test_an_unread_tap_ends_by_itself(taps):
     taps, (web, _), clock = taps
     taps.take("a", TapFilter())
     clock.now += LEASE_S
@@ -79,7 +79,7 @@ def test_a_tap_is_bounded_and_counts_what_it_loses(taps):
     assert (len(records), dropped) == (TAKEN_MAX, 3)
 
 
-def test_taps_are_few_and_sensible(taps):
+def test_taps_are_limited_and_validated(taps):
     taps, _, clock = taps
     for number in range(TAPS_MAX):
         taps.take(str(number), TapFilter())
@@ -135,7 +135,7 @@ def test_a_tap_shows_tcp_connections_when_they_end(pair):
     assert isinstance(pair.worker.ask(EndTap("tcp")), Ack)
 
 
-def test_a_worker_says_what_it_holds_and_never_its_keys(pair):
+def test_a_worker_describes_its_configuration_without_keys(pair):
     hops = pair.hops()
     hops.serve()
     client = hops.client()
@@ -184,7 +184,7 @@ def test_calls_that_share_a_connection_are_counted_one_by_one(pair):
         assert target.policies == ("HTTP/2",)
 
 
-def test_the_last_refusal_is_remembered_with_its_reason(pair):
+def test_the_last_rejection_is_stored_with_its_reason(pair):
     hops = pair.hops()
     base = pair.authority.two_hops(
         outbound_port=9191, inbound_port=21000, app_port=8080, address=hops.address, version=pair.next_version()

@@ -47,7 +47,7 @@ def test_the_server_may_speak_first(pair):
     assert client.read(11) == b"220 ready\r\n"
 
 
-def test_large_streams_both_ways_at_once(pair):
+def test_large_streams_pass_in_both_directions_concurrently(pair):
     hops = pair.hops(protocol="tcp")
     client = hops.client()
     app = hops.app()
@@ -102,7 +102,7 @@ def test_denied_callers_are_closed_and_a_new_deny_closes_matching_connections_on
     assert hops.app().read(1) == b"z"
 
 
-def test_an_unreachable_endpoint_is_passed_over(pair):
+def test_an_unreachable_endpoint_is_skipped(pair):
     hops = pair.hops(protocol="tcp")
     for _ in range(8):
         hops.apply(
@@ -130,7 +130,7 @@ def test_a_slow_reader_stops_the_writer_in_bounded_memory(pair):
     assert pair.worker.rss_bytes() - before < 16 * 1024 * 1024
 
 
-def test_what_tcp_connections_speak_is_counted_by_their_first_bytes(pair):
+def test_tcp_connections_are_counted_by_their_detected_protocol(pair):
     hops = pair.hops(protocol="tcp")
     before = protocols(pair.worker, "api").get("http", 0)
     client = hops.client()
@@ -152,5 +152,5 @@ def test_what_tcp_connections_speak_is_counted_by_their_first_bytes(pair):
         (b"\x00", "opaque"),
     ],
 )
-def test_a_protocol_is_known_by_its_first_bytes(first, protocol):
+def test_a_protocol_is_detected_from_its_first_bytes(first, protocol):
     assert spoken(first) == protocol

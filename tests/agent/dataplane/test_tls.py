@@ -127,7 +127,7 @@ def test_tls_1_2_works_and_tls_1_1_does_not():
     assert server().minimum_version == client().minimum_version == ssl.TLSVersion.TLSv1_2
 
 
-def test_authoritys_own_leaves_work_with_intermediates():
+def test_leaves_of_the_mesh_ca_work_with_intermediates():
     root = new_root(now_s=NOW)
     issued = issue(root, KEY, now_s=NOW)
     server_side, _ = connect(
@@ -175,27 +175,27 @@ SPOILED = {
 
 
 @pytest.mark.parametrize("name", SPOILED)
-def test_spoiled_client_certificate_is_refused(name):
+def test_an_invalid_client_certificate_is_rejected(name):
     with pytest.raises((ssl.SSLError, ConfigError, InvalidIdentity)):
         peer(connect(server(), client(SPOILED[name]))[0], "client")
 
 
 @pytest.mark.parametrize("name", SPOILED)
-def test_spoiled_server_certificate_is_refused(name):
+def test_an_invalid_server_certificate_is_rejected(name):
     with pytest.raises((ssl.SSLError, ConfigError, InvalidIdentity)):
         peer(connect(server(recipe=SPOILED[name]), client())[1], "server")
 
 
-def test_row_10_leaf_without_extended_key_usage_is_accepted():
+def test_leaf_without_extended_key_usage_is_accepted():
     assert str(peer(connect(server(), client(SOUND.change(purposes=None)))[0])) == WEB
 
 
-def test_row_8_root_as_client_certificate_is_refused():
+def test_root_as_client_certificate_is_rejected():
     with pytest.raises(ssl.SSLError):
         connect(server(), client(CA, chain=pem(ROOT)))
 
 
-def test_row_11_self_signed_and_unknown_root_are_refused():
+def test_self_signed_and_unknown_root_are_rejected():
     with pytest.raises(ssl.SSLError):
         connect(server(), client(chain=pem(SOUND.change(subject="me").build())))
     stranger = CA.change(key=OTHER_KEY, subject="stranger", **AGES).build()
@@ -205,7 +205,7 @@ def test_row_11_self_signed_and_unknown_root_are_refused():
         connect(server(), client(roots=(pem(stranger),)))
 
 
-def test_row_11_client_without_a_certificate_is_refused():
+def test_client_without_a_certificate_is_rejected():
     bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     bare.check_hostname = False
     bare.verify_mode = ssl.CERT_NONE
@@ -213,7 +213,7 @@ def test_row_11_client_without_a_certificate_is_refused():
         connect(server(), bare)
 
 
-def test_row_12_broken_chains_are_refused():
+def test_broken_chains_are_rejected():
     middle = CA.change(subject="middle", key=OTHER_KEY, **AGES).build(ROOT, KEY)
     with pytest.raises(ssl.SSLError):
         connect(server(), client(chain=leaf_pem(SOUND, middle, OTHER_KEY)))  # the intermediate is missing
@@ -226,7 +226,7 @@ def test_row_12_broken_chains_are_refused():
         connect(server((pem(short),)), client(chain=leaf_pem(SOUND, middle, OTHER_KEY) + pem(middle)))
 
 
-def test_row_15_root_rotated_out_is_refused_by_the_new_context_and_kept_root_accepted():
+def test_root_rotated_out_is_rejected_by_the_new_context_and_kept_root_accepted():
     new = CA.change(subject="new root", key=OTHER_KEY, **AGES).build()
     new_leaf = leaf_pem(SERVER, new, OTHER_KEY)
     kept = server((pem(new), *ROOTS), chain=new_leaf)
@@ -236,13 +236,13 @@ def test_row_15_root_rotated_out_is_refused_by_the_new_context_and_kept_root_acc
         connect(server((pem(new),), chain=new_leaf), old_client)
 
 
-def test_row_16_expired_root_is_no_anchor():
+def test_expired_root_is_no_anchor():
     root = CA.change(subject="old root", not_before_s=NOW - 7200, not_after_s=NOW - 1).build()
     with pytest.raises(ssl.SSLError):
         connect(server((*ROOTS, pem(root))), client(chain=leaf_pem(SOUND, root, KEY)))
 
 
-def test_row_17_tls_1_3_sessions_are_never_resumed():
+def test_tls_1_3_sessions_are_never_resumed():
     ours, peers = server(), client()
     peers.options &= ~ssl.OP_NO_TICKET  # a peer that would like to
     _, client_side = connect(ours, peers)
@@ -251,7 +251,7 @@ def test_row_17_tls_1_3_sessions_are_never_resumed():
     assert not client_side.session_reused
 
 
-def test_row_17_tls_1_2_session_resumed_by_its_id_proves_nothing_after_expiry_or_rotation():
+def test_a_resumed_tls_1_2_session_is_not_trusted_after_expiry_or_rotation():
     """The ssl module cannot switch off OpenSSL's cache of TLS 1.2 session IDs, which OP_NO_TICKET leaves on."""
     ours, peers = server(), client()
     peers.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -266,7 +266,7 @@ def test_row_17_tls_1_2_session_resumed_by_its_id_proves_nothing_after_expiry_or
     assert not connect(server(), peers, session=session)[0].session_reused
 
 
-def test_row_17_control_a_default_context_does_resume():
+def test_a_default_ssl_context_does_resume_sessions():
     """What the test above would see if our context were an ordinary one."""
     ours, peers = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), client()
     with as_path((leaf_pem(SERVER) + key_pem(OTHER_KEY)).encode(), None) as path:
@@ -278,7 +278,7 @@ def test_row_17_control_a_default_context_does_resume():
     assert connect(ours, peers, session=client_side.session)[0].session_reused
 
 
-def test_row_17_identity_is_checked_against_the_time_on_every_call():
+def test_identity_is_checked_against_the_time_on_every_call():
     server_side, _ = connect(server(), client())
     times = iter((NOW, NOW + 3601))
     identity = SidecarIdentity(SIDECAR, lambda: next(times))
@@ -287,7 +287,7 @@ def test_row_17_identity_is_checked_against_the_time_on_every_call():
         identity.client_svid(server_side)
 
 
-def test_row_20_long_chain_is_refused_within_100_ms_of_processor_time():
+def test_a_long_chain_is_rejected_within_100_ms_of_cpu_time():
     certificates, issuer, issuer_key = [], ROOT, KEY
     for index in range(49):
         key = OTHER_KEY if index % 2 == 0 else KEY
@@ -302,7 +302,7 @@ def test_row_20_long_chain_is_refused_within_100_ms_of_processor_time():
     assert time.process_time() - started < 1.0  # both ends of the handshake and a slow machine included
 
 
-def test_row_20_large_chain_is_refused():
+def test_large_chain_is_rejected():
     padding = x509.UnrecognizedExtension(
         ObjectIdentifier("1.3.6.1.4.1.99999.2"), b"\x04\x83\x01\x00\x00" + b"x" * 65536
     )
@@ -310,7 +310,7 @@ def test_row_20_large_chain_is_refused():
         peer(connect(server(), client(SOUND.change(extra=((padding, False),))))[0])
 
 
-def test_renegotiation_is_off_and_no_alpn_is_offered_unless_asked():
+def test_renegotiation_is_off_and_alpn_is_offered_only_on_request():
     assert server().options & ssl.OP_NO_RENEGOTIATION
     assert server().options & ssl.OP_NO_TICKET
     assert server().num_tickets == 0
@@ -321,7 +321,7 @@ def test_renegotiation_is_off_and_no_alpn_is_offered_unless_asked():
     assert connect(accepting, offering)[0].selected_alpn_protocol() == "mesh/1"
 
 
-def test_context_needs_roots_and_a_key_that_fits():
+def test_a_context_needs_roots_and_a_matching_key():
     with pytest.raises(ConfigError, match="trust root"):
         contexts.server_context(leaf_pem(SOUND), key_pem(KEY), ())
     with pytest.raises(ConfigError, match="cannot be used"):
@@ -342,7 +342,7 @@ def test_key_is_never_in_a_file_of_any_directory(tmp_path, monkeypatch):
     assert opened == []
 
 
-def test_without_memory_files_the_key_file_is_private_and_gone_at_once(tmp_path, monkeypatch):
+def test_without_memory_files_the_key_file_is_private_and_removed_immediately(tmp_path, monkeypatch):
     seen = []
     real_load = ssl.SSLContext.load_cert_chain
 
@@ -372,7 +372,7 @@ def test_a_step_of_the_hosts_clock_takes_effect_without_the_agent():
         assert (str(identity.client_svid(server_side).spiffe_id), identity.now_s()) == (WEB, NOW)
 
 
-def test_a_host_whose_clock_is_wrong_judges_dates_by_the_clusters():
+def test_a_host_with_a_wrong_clock_validates_dates_by_cluster_time():
     """The cluster is half an hour ahead: its certificates are not valid yet by the host's clock, OpenSSL's."""
     ahead_s = 1800.0
     new = SOUND.change(not_before_s=NOW + ahead_s - 60)

@@ -70,7 +70,7 @@ def test_the_longest_read_may_begin_with_the_last_byte_of_a_record():
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_what_follows_an_end_or_a_damaged_record_reaches_no_connection(is_damaged):
+def test_data_after_a_close_or_a_damaged_record_reaches_no_connection(is_damaged):
     client, server = connected()
     text = bytes(10 * RECORD_BYTES)
     sent = encrypt(client, text)
@@ -85,7 +85,7 @@ def test_what_follows_an_end_or_a_damaged_record_reaches_no_connection(is_damage
 
 
 @needs("openssl")
-def test_a_peer_that_asks_for_short_records_gets_all_of_a_long_read(tmp_path):
+def test_a_peer_that_negotiates_short_records_gets_all_of_a_long_read(tmp_path):
     """They take more room than there is in front of their text (RFC 6066 section 4)."""
     text = random.Random(1).randbytes(RECORDS_BYTES_MAX)
     identity, heard = tmp_path / "web.pem", tmp_path / "heard"

@@ -79,7 +79,7 @@ def test_a_damaged_record_ends_its_connection_with_the_reason_and_no_other(pair,
         assert other.read_message()[1] == b"ok"
 
 
-def test_what_comes_behind_a_close_reaches_nobody(pair, caller):
+def test_data_after_a_close_notify_is_discarded(pair, caller):
     hops = pair.hops()
     hops.serve()
     other, client = hops.tls_client(), caller(hops)

@@ -23,7 +23,7 @@ def bearer(text):
     return b"Authorization: Bearer " + text
 
 
-def test_a_bad_token_is_refused_and_none_passes(pair):
+def test_an_invalid_jwt_is_rejected_and_a_missing_one_passes(pair):
     hops = pair.hops(default_allow=True, tokens=(RULE,))
     hops.serve(HELLO)
     client = hops.client()
@@ -35,7 +35,7 @@ def test_a_bad_token_is_refused_and_none_passes(pair):
     assert 'mesh_inbound_bad_tokens_total{local_cluster="api",reason="Jwt is expired"} 1' in counted
 
 
-def test_the_application_learns_of_the_token_from_its_sidecar_alone(pair):
+def test_only_the_sidecar_can_set_the_jwt_headers(pair):
     hops = pair.hops(default_allow=True, tokens=(RULE,))
     good = token(at_s=now_s())
     client = hops.client()
@@ -46,7 +46,7 @@ def test_the_application_learns_of_the_token_from_its_sidecar_alone(pair):
     assert b"forged" not in head
 
 
-def test_intentions_that_ask_for_a_token_follow_its_issuers_keys(pair):
+def test_intentions_that_require_a_jwt_follow_its_issuers_keys(pair):
     okta = replace(RULE, provider="okta", refuses=False)
     hops = pair.hops(default_allow=False, intentions=ASKING, tokens=(okta,))
     hops.serve(HELLO)

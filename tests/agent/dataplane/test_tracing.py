@@ -53,7 +53,7 @@ def test_without_an_exporter_new_traces_are_valid_and_not_sampled():
     assert (list(passed), context) == ([b"b3"], None)
 
 
-def test_request_ids_are_uuids_and_none_comes_twice():
+def test_request_ids_are_unique_uuids():
     tracer = Tracer(random.Random(1))
     ids = {tracer.request_id().decode() for _ in range(2000)}
     assert len(ids) == 2000
@@ -62,12 +62,12 @@ def test_request_ids_are_uuids_and_none_comes_twice():
 
 @pytest.mark.parametrize("header", [(b"traceparent", SAMPLED), (b"traceparent", b"junk"), (b"b3", b"1"),
                                     (b"x-b3-sampled", b"1"), (b"x-b3-traceid", b"junk")])  # fmt: skip
-def test_without_an_exporter_what_is_there_passes_untouched(header):
+def test_without_an_exporter_trace_headers_pass_unchanged(header):
     headers = (header, (b"tracestate", b"a=b"))
     assert Tracer(random.Random(1)).trace(headers, dict(headers)) == (headers, None)
 
 
-def test_a_callers_decision_stands(exporting):
+def test_the_callers_sampling_decision_is_kept(exporting):
     always, never = exporting(sampling=1.0), exporting(sampling=0.0)
     passed, span = traced(never, (b"traceparent", SAMPLED), (b"tracestate", b"v=1"), (b"b3", b"0"))
     assert (span.trace_id, span.parent_id) == (TRACE_ID, 0xB7AD6B7169203331)
@@ -89,7 +89,7 @@ def test_a_sampler_that_is_not_based_on_parents_decides_by_the_trace_alone(expor
         assert (traced(half, (b"traceparent", place))[1] is not None) == chosen
 
 
-def test_a_request_with_two_places_begins_a_new_trace(exporting):
+def test_a_request_with_two_trace_contexts_begins_a_new_trace(exporting):
     other = b"00-%032x-b7ad6b7169203331-00" % 7
     for pair in ((SAMPLED, other), (other, SAMPLED), (SAMPLED, SAMPLED)):
         headers = (*((b"traceparent", value) for value in pair), (b"tracestate", b"v=1"))
@@ -98,7 +98,7 @@ def test_a_request_with_two_places_begins_a_new_trace(exporting):
         assert (span.trace_id in (7, TRACE_ID), span.parent_id) == (False, None)
 
 
-def test_b3_goes_on_as_b3(exporting):
+def test_b3_is_propagated_as_b3(exporting):
     tracer = exporting(sampling=0.0)
     passed, span = traced(tracer, (b"b3", b"80f198ee56343ba8-e457b5a2e4d86bd1-1-05e3ac9a4f6e3b90"))
     assert (span.trace_id, span.parent_id) == (0x80F198EE56343BA8, 0xE457B5A2E4D86BD1)
@@ -117,7 +117,7 @@ def test_b3_goes_on_as_b3(exporting):
     assert passed[b"b3"].endswith(b"-d")
 
 
-def test_a_decision_that_is_left_to_us_is_made_once_and_told(exporting):
+def test_a_deferred_sampling_decision_is_made_once_and_propagated(exporting):
     left = (b"b3", b"80f198ee56343ba864fe8b2a57d3eff7-e457b5a2e4d86bd1")
     passed, span = traced(exporting(sampling=0.0), left)
     assert (passed, span) == ({b"b3": left[1] + b"-0"}, None)
@@ -126,7 +126,7 @@ def test_a_decision_that_is_left_to_us_is_made_once_and_told(exporting):
 
 
 @pytest.mark.parametrize("form", ["w3c", "b3", "b3multi"])
-def test_new_traces_begin_in_the_form_that_is_configured_and_drop_what_is_malformed(exporting, form):
+def test_new_traces_use_the_configured_format_and_drop_malformed_headers(exporting, form):
     junk = ((b"traceparent", b"00-xyz"), (b"tracestate", b"v=1"), (b"x-b3-traceid", b"1"), (b"a", b"b"))
     passed, span = traced(exporting(sampling=1.0, form=form), *junk)
     assert read_context(passed) == RemoteContext(form, span.trace_id, span.span_id, True)
@@ -200,7 +200,7 @@ def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector):
 
 
 @pytest.mark.parametrize(("status", "name"), [(b"0", "OK"), (b"5", "NOT_FOUND")])
-def test_a_call_of_grpc_is_named_by_its_method_and_its_status(pair, collector, status, name):
+def test_a_grpc_span_has_its_method_and_status(pair, collector, status, name):
     """As OpenTelemetry's conventions for gRPC have it."""
     endpoint, spans = collector
     hops = pair.hops()

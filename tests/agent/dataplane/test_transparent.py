@@ -149,7 +149,7 @@ def test_http_to_a_virtual_address_is_routed_request_by_request(world):
             assert client.read_message()[1] == b"ok"
 
 
-def test_a_service_costs_nothing_before_it_is_called_and_goes_on_through_changes(world):
+def test_a_service_is_loaded_at_its_first_call_and_survives_changes(world):
     def listeners():
         rows = world.worker.ask(Describe("web")).description.listeners
         return [(row.direction, row.address, row.port, row.requests) for row in rows if row.direction == "virtual"]
@@ -176,7 +176,7 @@ def test_an_address_with_a_port_of_its_own_comes_before_one_for_every_port(world
         assert world.accept(api).read(1) == b"x"
 
 
-def test_what_is_no_service_goes_where_it_was_going_and_either_side_may_begin(world, new_worker):
+def test_other_destinations_are_passed_through_and_either_side_may_send_first(world, new_worker):
     world.serve(world.virtual("api", API, "tcp"))
     with listen(OUTSIDE, 25) as mail, listen(OUTSIDE, 80) as web:
         client = world.dial(OUTSIDE, 25)
@@ -206,7 +206,7 @@ def test_ipv6_is_redirected_as_ipv4_is(world):
     assert world.outcomes() == {"mesh": 1, "outside": 1}
 
 
-def test_a_destination_that_refuses_ends_the_connection_and_is_counted(world, new_worker):
+def test_a_refused_connection_to_a_destination_is_closed_and_counted(world, new_worker):
     world.serve()
     assert world.dial(OUTSIDE, 9).at_end()
     assert world.worker.counter("envoy_cluster_upstream_cx_connect_fail") == 1
@@ -225,7 +225,7 @@ def test_with_mesh_destinations_only_nothing_else_is_reached(world, new_worker):
     assert f"{OUTSIDE} port 80 was closed: MeshDestinationsOnly is set" in world.worker.log.read_text()
 
 
-def test_an_address_outside_may_be_called_though_only_the_mesh_may(world):
+def test_an_external_address_can_be_allowed_in_mesh_destinations_only_mode(world):
     with socket.create_server((OUTSIDE, 9000)) as listener:
         endpoint = EndpointConfig("outside", OUTSIDE, 9000)
         target = TargetConfig("files.example", (), (endpoint,), plain=True)
@@ -235,7 +235,7 @@ def test_an_address_outside_may_be_called_though_only_the_mesh_may(world):
         assert world.accept(listener).read(5) == b"hello"
 
 
-def test_an_address_of_a_name_may_be_called_at_its_port(world):
+def test_the_address_of_an_external_name_may_be_called_at_its_port(world):
     name = "10.9.2"  # an old way to write the address, which needs no name server
     world.serve(mesh_only=True, outside=((name, 9000),))
     with listen(OUTSIDE, 9000) as outside:
@@ -260,20 +260,20 @@ def test_a_denied_host_is_not_reached_at_its_port(world, host):
         assert world.accept(other).read(1) == b"x"
 
 
-def test_a_virtual_address_that_no_callable_service_has_leads_nowhere(world):
+def test_a_virtual_address_without_a_callable_service_is_closed(world):
     world.serve(world.virtual("api", API, "tcp"))
     assert world.dial("240.9.9.9", 80).at_end()
     assert world.outcomes() == {"refused": 1}
 
 
-def test_a_connection_that_nobody_redirected_is_closed(world):
+def test_a_connection_that_was_not_redirected_is_closed(world):
     world.serve()
     with socket.create_connection(("127.0.0.1", 15001), TIMEOUT_S) as client:
         assert Peer(client).at_end()
     assert world.outcomes() == {"not_redirected": 1}
 
 
-def test_a_connection_of_the_proxys_own_that_comes_back_ends_there(world):
+def test_a_proxy_connection_that_loops_back_is_closed(world):
     world.serve()
     assert world.dial(OUTSIDE, 7).at_end()  # where even the proxy is redirected
     assert world.outcomes() == {"outside": 1, "loop": 1}
@@ -294,7 +294,7 @@ def test_an_application_may_have_the_local_port_of_one_of_the_proxys_own_connect
         ports.write_text(before)
 
 
-def test_the_proxy_keeps_connections_to_outside_addresses_alive_in_the_applications_place(world):
+def test_the_proxy_sends_keepalives_to_external_addresses_for_the_application(world):
     world.serve(target=replace(TRANSPARENT.target, pool=PoolPolicy(keepalive_s=60.0)))
     with listen(OUTSIDE, 5432) as outside:
         world.dial(OUTSIDE, 5432)
@@ -305,7 +305,7 @@ def test_the_proxy_keeps_connections_to_outside_addresses_alive_in_the_applicati
         assert sorted(row[5].partition(":")[0] for row in rows if row[2] == destination) == ["00", "02"]
 
 
-def test_a_policy_says_how_often_a_silent_peer_is_probed():
+def test_a_policy_sets_the_keepalive_interval():
     with dial_socket("127.0.0.1", PoolPolicy(keepalive_s=60, keepalive_interval_s=7, keepalive_probes=3)) as sock:
         options = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
         assert [sock.getsockopt(socket.IPPROTO_TCP, option) for option in options] == [60, 7, 3]

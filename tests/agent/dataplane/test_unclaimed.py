@@ -37,7 +37,7 @@ async def world(autojump_clock, world_of):
 
 
 @pytest.mark.parametrize("pieces", [(OK,), (OK[:50], OK[50:]), (OK[:-1], OK[-1:])])
-async def test_its_connection_between_the_sidecars_takes_the_next_request(world, pieces):
+async def test_a_cancelled_requests_connection_is_reused_for_the_next_request(world, pieces):
     app = await deserted(world)
     for piece in pieces:
         await app.send_all(piece)
@@ -51,7 +51,7 @@ async def test_its_connection_between_the_sidecars_takes_the_next_request(world,
     assert handshakes(world) == 1
 
 
-async def test_an_application_that_takes_longer_learns_that_its_caller_has_left(world):
+async def test_a_slow_application_sees_that_its_caller_has_left(world):
     app = await deserted(world)
     began = trio.current_time()
     data, ended = await until_end(app)
@@ -72,7 +72,7 @@ async def test_an_application_that_takes_longer_learns_that_its_caller_has_left(
     ],
     ids=["half a body", "half of the chunks", "an upgrade", "a long answer", "no answer"],
 )
-async def test_what_cannot_be_kept_ends_at_once(autojump_clock, world, request_sent, answered):
+async def test_a_connection_that_cannot_be_reused_is_closed_immediately(autojump_clock, world, request_sent, answered):
     app = await deserted(world, request_sent)
     began = trio.current_time()
     if answered:
@@ -84,7 +84,7 @@ async def test_what_cannot_be_kept_ends_at_once(autojump_clock, world, request_s
     assert ended - began <= 2 * MOMENT_S
 
 
-async def test_it_takes_no_connection_from_those_who_wait(autojump_clock, world_of):
+async def test_an_abandoned_response_takes_no_connection_from_waiting_requests(autojump_clock, world_of):
     autojump_clock.autojump_threshold = 0.002
     world = world_of(target={"limits": LimitsConfig(connections_max=1)})
     app = await deserted(world)

@@ -286,7 +286,7 @@ def connection_rows(kind, **always):
 CONNECTION_ROWS = [*connection_rows("tcp"), *connection_rows("tls", sniHosts=["*.example"])]
 
 
-def test_every_supported_field_has_a_row():
+def test_every_supported_field_has_a_test_case():
     assert uncovered("VirtualService", [*ROWS, *CONNECTION_ROWS]) == WITHOUT_ROW
 
 

@@ -124,7 +124,7 @@ LAST = answer(200, b"ok", b"connection: close")
 TWO = LimitsConfig(connections_max=2)
 
 
-async def test_a_connection_of_http2_that_closes_makes_room_for_one_of_http1(autojump_clock, world):
+async def test_a_closed_http2_connection_makes_room_for_an_http1_one(autojump_clock, world):
     server = world.server(LONG, answer())
     world.apply(world.target("api", server, limits=TWO))
     await call(await world.caller())
@@ -135,7 +135,7 @@ async def test_a_connection_of_http2_that_closes_makes_room_for_one_of_http1(aut
     assert answers == [[], [200]]
 
 
-async def test_a_connection_of_http1_that_closes_makes_room_for_one_of_http2(autojump_clock, world):
+async def test_a_closed_http1_connection_makes_room_for_an_http2_one(autojump_clock, world):
     server = world.server((4 * SOON_S, LAST), streams_max=1)
     world.apply(world.target("api", server, limits=TWO))
     await asked(world, 1)
@@ -157,7 +157,7 @@ async def test_a_connection_to_one_instance_makes_room_for_one_to_another(autoju
     assert answers == [[], [200], [200]]
 
 
-async def test_a_higher_limit_is_for_those_who_wait_already_too(autojump_clock, world):
+async def test_a_raised_limit_applies_to_waiting_requests(autojump_clock, world):
     server = world.server(LONG, answer())
     world.apply(world.target("api", server, limits=LimitsConfig(connections_max=1)))
     answers = await asked(world, 2)
@@ -167,7 +167,7 @@ async def test_a_higher_limit_is_for_those_who_wait_already_too(autojump_clock, 
     assert answers == [[], [200]]
 
 
-async def test_room_that_another_worker_leaves_is_found(autojump_clock, world):
+async def test_capacity_that_another_worker_frees_is_used(autojump_clock, world):
     server = world.server(LONG, answer())
     words = memoryview(bytearray(WORDS * 8)).cast("q")
     here, other = (HostCounts(words, column, Turns(), trio.current_time) for column in (0, 1))
@@ -186,7 +186,7 @@ async def test_room_that_another_worker_leaves_is_found(autojump_clock, world):
 
 
 @pytest.mark.parametrize("change", ["more streams", "no more streams"])
-async def test_those_who_wait_for_a_stream_hear_of_new_terms(autojump_clock, world, change):
+async def test_requests_waiting_for_a_stream_see_new_settings(autojump_clock, world, change):
     server = world.server(streams_max=1)
     world.apply(world.target("api", server, limits=LimitsConfig(connections_max=1)))
     await call(await world.caller(), times=2)

@@ -47,7 +47,7 @@ def own(tmp_path):
     pair.close()
 
 
-def test_ping_tells_who_answers(pair):
+def test_a_ping_identifies_the_worker(pair):
     hops = pair.hops()
     pong = pair.worker.ping()
     assert isinstance(pong, Pong)
@@ -60,7 +60,7 @@ def test_the_control_socket_is_for_its_owner_only(pair):
     assert stat.S_IMODE(os.stat(pair.worker.path).st_mode) == 0o600
 
 
-def test_a_change_of_one_sidecar_is_enough_and_must_be_of_what_is_served(pair):
+def test_an_incremental_change_must_be_based_on_the_served_configuration(pair):
     hops = pair.hops()
     hops.serve()
     version = pair.worker.ping().config_version
@@ -83,7 +83,7 @@ def test_a_change_of_one_sidecar_is_enough_and_must_be_of_what_is_served(pair):
         socket.create_connection((hops.address, 9292))
 
 
-def test_a_refused_configuration_leaves_the_one_before_in_force(pair):
+def test_a_rejected_configuration_leaves_the_previous_one_in_effect(pair):
     hops = pair.hops()
     hops.serve()
     taken = socket.create_server((hops.address, 9999))
@@ -166,7 +166,7 @@ def test_noise_on_the_control_socket_only_ends_that_connection(pair):
     assert ask_once(hops)[1] == b"ok"
 
 
-def test_drain_finishes_what_is_under_way_and_exits(own):
+def test_a_drain_finishes_requests_in_flight_and_exits(own):
     hops = own.hops()
     busy, idle = hops.client(), hops.client()
     busy.send(GET)
@@ -197,7 +197,7 @@ def test_a_worker_that_exits_with_its_agent_waits_a_moment_for_another(tmp_path)
         worker.close()
 
 
-def test_a_second_worker_on_the_same_socket_says_so(pair, tmp_path):
+def test_a_second_worker_on_the_same_socket_reports_the_conflict(pair, tmp_path):
     result = subprocess.run(
         [sys.executable, "-m", "agent.dataplane.worker", "--control", str(pair.worker.path)],
         capture_output=True, text=True, cwd=REPOSITORY, timeout=20,
@@ -206,7 +206,7 @@ def test_a_second_worker_on_the_same_socket_says_so(pair, tmp_path):
     assert "another worker already listens" in result.stderr
 
 
-def test_out_of_descriptors_refuses_new_connections_and_recovers(tmp_path):
+def test_a_worker_without_descriptors_rejects_new_connections_and_recovers(tmp_path):
     own = Pair(tmp_path, descriptors=64)
     try:
         hops = own.hops()
@@ -233,7 +233,7 @@ def test_out_of_descriptors_refuses_new_connections_and_recovers(tmp_path):
         own.close()
 
 
-def test_the_kernels_table_of_descriptors_has_room_before_a_crowd_comes(pair):
+def test_the_descriptor_table_is_grown_in_advance(pair):
     """It grows while the whole worker waits."""
     status = Path(f"/proc/{pair.worker.pid}/status").read_text()
     assert int(re.search(r"FDSize:\s+(\d+)", status)[1]) >= min(65536, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
@@ -257,7 +257,7 @@ def test_endpoints_come_and_go_without_a_failed_request(pair):
             assert client.read_message()[1] == b"ok"
 
 
-def test_statistics_are_prometheus_text_with_the_names_that_dashboards_ask_for(pair):
+def test_statistics_are_prometheus_text_with_the_names_that_dashboards_use(pair):
     hops = pair.hops()
     hops.serve()
     ask_once(hops)
@@ -293,7 +293,7 @@ def test_access_log_lines_are_written_in_envoys_format(pair, tmp_path):
     assert f'"-" "a\\"b" "id-1" "api" "{hops.address}:21000"\n' in line
 
 
-def test_endpoints_may_have_names(pair):
+def test_endpoints_may_be_host_names(pair):
     hops = pair.hops()
     hops.serve()
     named = {"expected_spiffe_ids": (pair.authority.spiffe_id("api"),)}
@@ -363,7 +363,7 @@ def test_a_more_urgent_drain_ends_the_one_before(own, by_signal):
     hops.close()
 
 
-def test_a_draining_worker_answers_one_more_request_on_an_idle_connection(own):
+def test_a_draining_worker_serves_one_more_request_on_an_idle_connection(own):
     hops = own.hops()
     hops.serve()
     client, idle = hops.tls_client(), hops.client()
@@ -385,7 +385,7 @@ def test_a_draining_worker_answers_one_more_request_on_an_idle_connection(own):
     hops.close()
 
 
-def test_a_response_under_way_when_a_drain_begins_is_not_the_last_if_it_did_not_say_so(own):
+def test_a_keep_alive_response_in_flight_at_a_drain_is_not_the_last(own):
     hops = own.hops()
     client = hops.tls_client()
     client.send(GET)
@@ -407,7 +407,7 @@ def test_a_response_under_way_when_a_drain_begins_is_not_the_last_if_it_did_not_
     hops.close()
 
 
-def test_what_waits_at_a_listener_that_goes_is_served(pair):
+def test_the_backlog_of_a_removed_listener_is_served(pair):
     hops = pair.hops()
     hops.serve()
     os.kill(pair.worker.pid, signal.SIGSTOP)
@@ -444,7 +444,7 @@ def test_an_upgraded_connection_goes_on_through_policy_changes_until_one_forbids
     assert client.at_end()
 
 
-def test_sockets_pass_from_worker_to_worker_and_unused_ones_are_let_go(own, tmp_path):
+def test_sockets_pass_from_worker_to_worker_and_unused_ones_are_closed(own, tmp_path):
     hops = own.hops()
     hops.serve()
     config = hops.apply()

@@ -50,7 +50,7 @@ PEER_ROWS = [
 ]
 
 
-async def test_peer_authentication(autojump_clock):
+async def test_peer_authentication_fields_take_effect(autojump_clock):
     async with manifest_mesh() as mesh:
         await add_services(mesh)
         await assert_rows(mesh, "PeerAuthentication", PEER_ROWS)
@@ -133,7 +133,7 @@ def jwt_rows():
     ]
 
 
-async def test_request_authentication(autojump_clock):
+async def test_request_authentication_fields_take_effect(autojump_clock):
     async with manifest_mesh() as mesh:
         await add_services(mesh)
         await assert_rows(mesh, "RequestAuthentication", jwt_rows())
@@ -200,7 +200,7 @@ def external_rows(address):
     ]
 
 
-async def test_service_entry_and_workload_entry(autojump_clock):
+async def test_service_entry_and_workload_entry_fields_take_effect(autojump_clock):
     async with manifest_mesh("north/a") as mesh:
         await add_services(mesh)
         of_entry, of_workload = external_rows(mesh.address)
@@ -287,7 +287,7 @@ def redirected():
 
 
 @needs_namespaces
-async def test_sidecar(redirected, autojump_clock):
+async def test_sidecar_fields_take_effect(redirected, autojump_clock):
     async with manifest_mesh() as mesh, trio.open_nursery() as nursery:
         await mesh.backend.apply(VirtualIpsBegin())
         await add_services(mesh)
@@ -380,7 +380,7 @@ INHERITED = [
 ]
 
 
-async def test_telemetry_and_mesh_settings(autojump_clock, tmp_path):
+async def test_telemetry_and_mesh_settings_take_effect(autojump_clock, tmp_path):
     with socket.socket() as collector:
         collector.bind(("127.0.0.1", 0))  # it never listens, so exports fail at once
         tracing = Tracing(f"http://127.0.0.1:{collector.getsockname()[1]}", sampling=1.0)
@@ -406,11 +406,11 @@ async def test_telemetry_and_mesh_settings(autojump_clock, tmp_path):
 EXTERNAL_TESTS = "tests/agent/sidecars/test_external_hosts.py"
 ELSEWHERE = {
     "RequestAuthentication": {
-        "jwtRules.jwksUri": "tests/e2e/test_tokens.py::test_documents_say_whose_tokens_count_and_who_needs_one",
-        "jwtRules.timeout": "tests/agent/jwks/test_key_sets.py::test_an_address_that_is_slow_or_dead_is_given_up",
+        "jwtRules.jwksUri": "tests/e2e/test_tokens.py::test_resources_specify_trusted_jwt_issuers_and_required_jwts",
+        "jwtRules.timeout": "tests/agent/jwks/test_key_sets.py::test_a_slow_or_dead_url_times_out",
     },
     "ServiceEntry": {
-        "addresses": "tests/agent/dataplane/test_workload_policy_fields.py::test_sidecar",
+        "addresses": "tests/agent/dataplane/test_workload_policy_fields.py::test_sidecar_fields_take_effect",
         "ports.protocol": f"{EXTERNAL_TESTS}::test_a_ports_protocol_decides_how_it_is_served",
         "endpoints.labels.*": f"{EXTERNAL_TESTS}::test_subsets_select_endpoints_and_have_their_own_policies",
         "subjectAltNames": f"{EXTERNAL_TESTS}::test_the_rules_names_replace_those_of_the_entry",
@@ -438,7 +438,7 @@ def test_each_field_has_a_test():
     for test in (test for tests in ELSEWHERE.values() for test in tests.values()):
         file, _, name = test.partition("::")
         assert f"def {name}(" in (Path(__file__).parents[3] / file).read_text()
-    # test_telemetry_and_mesh_settings and test_sidecar cover these.
+    # test_telemetry_and_mesh_settings_take_effect and test_sidecar_fields_take_effect cover these.
     # test_ext_authz.py covers the providers.
     assert {one for one in supported_fields(MESH_SETTINGS.spec) if not one.startswith("extensionProviders.")} == {
         "accessLogFile",

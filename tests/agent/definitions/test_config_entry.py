@@ -15,7 +15,7 @@ REFUSED = [json.loads(line) for line in Path(__file__).with_name("refused_entrie
 
 
 @pytest.mark.parametrize(("body", "text"), REFUSED)
-def test_what_makes_no_sense_is_refused_in_consuls_words(body, text):
+def test_an_invalid_entry_is_rejected_with_consuls_message(body, text):
     with pytest.raises((MalformedJson, Refused)) as caught:
         checked_config_entry(body)
     assert str(caught.value) == text
@@ -36,12 +36,12 @@ def test_what_makes_no_sense_is_refused_in_consuls_words(body, text):
         ({"Kind": "service-defaults", "Mode": "sideways"}, "use direct or transparent"),
     ],
 )  # fmt: skip
-def test_what_consul_takes_and_cannot_mean_anything_is_refused_too(body, text):
+def test_meaningless_values_that_consul_accepts_are_rejected(body, text):
     with pytest.raises(Refused, match=text):
         checked_config_entry({"Name": "global" if body["Kind"] == "proxy-defaults" else "web", **body})
 
 
-def test_a_number_beyond_any_type_is_refused_as_such():
+def test_an_out_of_range_number_is_rejected_as_such():
     with pytest.raises(MalformedJson, match="overflows int"):
         checked_config_entry({"Kind": "service-defaults", "Name": "web", "MaxInboundConnections": "0x" + "f" * 400})
 
@@ -75,12 +75,12 @@ def test_an_entry_is_stored_with_the_fields_that_consul_shows(body, stored):
     assert checked_config_entry({"Name": "web", **body}).body == stored
 
 
-def test_the_opaque_part_is_kept_as_it_is():
+def test_the_opaque_config_is_stored_unchanged():
     config = {"protocol": "http", "Some_Thing": {"x_y": [1, None, "z"]}}
     assert config_entry({"Kind": "proxy-defaults", "Config": config}).body["Config"] == config
 
 
-def test_the_description_of_the_api_has_every_kind():
+def test_the_openapi_document_has_every_kind():
     kinds = {one["title"]: one for one in entry_schema()["oneOf"]}
     assert set(kinds) == set(KIND_CLASSES)
     match = kinds["service-router"]["properties"]["Routes"]["items"]["properties"]["Match"]["properties"]["HTTP"]

@@ -68,7 +68,7 @@ def test_a_lone_check_has_the_short_id_and_the_id_defaults_to_the_name() -> None
     assert service_definition({"name": "db", "check": {}, "checks": []}).checks == ()
 
 
-def test_what_gos_client_sends_for_untouched_fields_is_accepted() -> None:
+def test_the_go_clients_zero_values_are_accepted() -> None:
     body = {
         "Kind": "connect-proxy", "Name": "p", "Port": 1, "Namespace": "", "Partition": "default", "Locality": None,
         "Proxy": {"DestinationServiceName": "web", "MeshGateway": {}, "Expose": {"Checks": False, "Paths": None},
@@ -144,7 +144,7 @@ def exposing(*paths: dict) -> dict:
         ({**PROXY, "Proxy": {"DestinationServiceName": "b"}, **SIDECAR}, "only a typical service"),
     ],
 )  # fmt: skip
-def test_a_definition_that_makes_no_sense_is_refused_in_consuls_words(body: object, text: str) -> None:
+def test_an_invalid_definition_is_rejected_with_consuls_message(body: object, text: str) -> None:
     with pytest.raises(InvalidRequest, match=text):
         service_definition(body)
 
@@ -161,13 +161,13 @@ def test_a_definition_that_makes_no_sense_is_refused_in_consuls_words(body: obje
         ({"Name": "a", "Tags": [1]}, "Tags"),
     ],
 )
-def test_what_is_no_definition_fails_to_decode(body: object, text: str) -> None:
+def test_a_malformed_definition_fails_to_decode(body: object, text: str) -> None:
     with pytest.raises(MalformedJson) as caught:
         service_definition(body)
     assert text in str(caught.value)
 
 
-def test_a_sidecar_takes_from_its_parent_what_it_does_not_say() -> None:
+def test_a_sidecar_inherits_unset_fields_from_its_parent() -> None:
     definition = service_definition({**WEB, **SIDECAR})
     assert definition.sidecar is not None
     sidecar = with_sidecar_port(definition.sidecar, definition.service, 21000)
@@ -185,14 +185,14 @@ def test_a_sidecar_takes_from_its_parent_what_it_does_not_say() -> None:
     assert {check.service_id for check in sidecar.checks} == {"web-1-sidecar-proxy"}
 
 
-def test_a_sidecar_is_asked_on_the_loopback_address_that_its_agent_keeps_to() -> None:
+def test_a_sidecar_is_checked_at_its_agents_loopback_address() -> None:
     definition = service_definition({"Name": "web", "Port": 80, **SIDECAR})
     assert definition.sidecar is not None
     sidecar = with_sidecar_port(definition.sidecar, definition.service, 21000, loopback="127.0.0.2")
     assert [check.tcp for check in sidecar.checks] == ["127.0.0.2:21000", ""]
 
 
-def test_a_sidecar_keeps_what_it_says() -> None:
+def test_a_sidecar_keeps_its_explicit_fields() -> None:
     own = {
         "Name": "edge", "Tags": ["t"], "Meta": {"m": "2"}, "Address": "10.0.0.9", "Port": 9999,
         "Proxy": {"LocalServicePort": 8, "LocalServiceAddress": "127.0.0.9"}, "Checks": [{"TTL": "5s"}],
@@ -206,7 +206,7 @@ def test_a_sidecar_keeps_what_it_says() -> None:
     assert [check.type for check in placed.checks] == ["ttl"]
 
 
-def test_a_check_of_its_own_is_named_and_rounded_up() -> None:
+def test_a_standalone_check_gets_its_name_and_a_rounded_up_interval() -> None:
     check = check_definition({"name": "mem", "http": "http://x/", "interval": "10ms", "service_id": "web"})
     assert (check.check_id, check.service_id, check.interval_s) == ("mem", "web", 1.0)
     assert check_definition({"Name": "mem", "ID": "m1", "TTL": 10**9}).ttl_s == 1.0
@@ -240,12 +240,12 @@ def test_a_check_of_its_own_is_named_and_rounded_up() -> None:
         ({"Name": "a", "HTTP": "http://x", "Interval": "1s", "Header": {"X": ["a\r\nb"]}}, "malformed"),
     ],
 )
-def test_a_check_that_makes_no_sense_is_refused(body: object, text: str) -> None:
+def test_an_invalid_check_is_rejected(body: object, text: str) -> None:
     with pytest.raises(InvalidRequest, match=text):
         check_definition(body)
 
 
-def test_a_row_shows_what_was_defined() -> None:
+def test_a_catalog_row_has_the_fields_of_the_definition() -> None:
     service = service_definition(WEB).service
     definition = check_definition({"Name": "c", "TCP": "h:1", "Interval": "90s", "Timeout": "5s", "ServiceID": "web-1"})
     row = check_row(definition, node="n", service=service, status="critical")

@@ -18,7 +18,7 @@ ROUTER = {"Kind": "service-router", "routes": [{}, {"Match": {"HTTP": {"path_exa
         ("", ()),
     ],
 )
-def test_fields_are_found_as_texts_name_them(text, keys):
+def test_fields_are_found_by_the_names_in_error_messages(text, keys):
     assert keys_named(ROUTER, text) == keys
 
 
@@ -31,6 +31,6 @@ def test_fields_are_found_as_texts_name_them(text, keys):
         ("Kind: service-defaults\nName: web\nProtocol: http\nMode: magic\n", 4),
     ],
 )
-def test_what_is_wrong_with_an_entry_is_told_at_its_line(text, line):
+def test_an_error_in_an_entry_is_reported_at_its_line(text, line):
     (fault,) = read_resources({"": text.encode()}).faults
     assert fault.line == line

@@ -49,7 +49,7 @@ def spec(accepted):
         ("apiVersion: v1\nkind: List\nitems:\n- " + RULE.partition("\n")[2].replace("\n", "\n  ")).encode(),
     ],
 )
-def test_however_it_was_saved_it_means_the_same(data):
+def test_encodings_and_line_endings_do_not_change_a_manifest(data):
     (clean,), _ = read(RULE)
     (accepted,), faults = read(data)
     assert faults == []
@@ -57,7 +57,7 @@ def test_however_it_was_saved_it_means_the_same(data):
     assert yaml.safe_load(accepted.entry.body["source"].replace("\t", " ")) == yaml.safe_load(RULE)
 
 
-def test_what_a_server_has_added_is_no_fault():
+def test_fields_added_by_a_server_are_accepted():
     own = {"uid": "1", "resourceVersion": "7", "managedFields": [{"manager": "kubectl"}], "annotations": {"a": "b"}}
     document = yaml.safe_load(RULE) | {"status": {"observedGeneration": 1}}
     document["metadata"] |= own
@@ -95,7 +95,7 @@ def test_documents_keep_their_text_and_their_comments():
         ("istio.io/v1", "istio.io/v2", "3:1", "is not one of networking.istio.io/v1alpha3"),
     ],
 )
-def test_a_fault_is_told_with_its_line_and_column(wrong, right, place, cause):
+def test_an_error_is_reported_with_its_line_and_column(wrong, right, place, cause):
     assert wrong in RULE
     accepted, faults = read(f"{DEFAULTS}---\n{RULE.replace(wrong, right, 1)}")
     assert accepted[0].name == "service-defaults shop"
@@ -113,16 +113,16 @@ def test_a_cookie_ttl_without_a_unit_suggests_a_duration_that_is_accepted():
     assert read(rule % '"3600s"')[1] == []
 
 
-def test_the_same_thing_twice_is_refused():
+def test_a_duplicate_resource_is_rejected():
     assert "defined twice" in read(f"{RULE}---\n{RULE}")[1][0]
 
 
-def test_every_fault_is_told_at_once():
+def test_all_errors_are_reported_together():
     text = RULE.replace("name: all", "delegate: {name: other}").replace("hosts: [shop]", "hosts: [shop]\n  udp: []")
     assert len(read(text)[1]) == 2
 
 
-def test_more_than_can_be_applied_at_once_is_refused():
+def test_too_many_resources_for_one_apply_are_rejected():
     with pytest.raises(ConfigError, match="in self-contained parts"):
         read(b" " * (TEXT_BYTES_MAX + 1))
     with pytest.raises(ConfigError, match="in self-contained parts"):
@@ -130,17 +130,17 @@ def test_more_than_can_be_applied_at_once_is_refused():
     assert "more than" in read(f"{RULE}# {'x' * 1_100_000}")[1][0]
 
 
-def test_a_service_s_definition_is_not_taken_for_settings_of_the_mesh():
+def test_a_services_definition_is_not_taken_for_settings_of_the_mesh():
     (fault,) = read("name: web\nport: 80\n")[1]
     assert "`mesh services register`" in fault
 
 
-def test_a_log_format_is_judged_where_it_stands():
+def test_a_log_format_error_is_reported_at_its_position():
     (fault,) = read("accessLogFile: /dev/stdout\naccessLogFormat: '%NONSENSE%'\n")[1]
     assert fault.startswith("a.yaml:2:1: MeshConfig default/mesh: accessLogFormat: ")
 
 
-def test_json_that_is_no_yaml_is_read():
+def test_json_that_is_not_valid_yaml_is_read():
     document = yaml.safe_load(RULE)
     document["metadata"]["annotations"] = {"mood": "\U0001f600"}
     text = json.dumps({"kind": "List", "items": [document]})
@@ -151,7 +151,7 @@ def test_json_that_is_no_yaml_is_read():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_whatever_comes_is_read_or_refused(seed):
+def test_any_input_is_read_or_rejected(seed):
     rng = random.Random(seed)
     clean = (RULE.encode(), json.dumps(yaml.safe_load(RULE)).encode())
     for _ in range(300):

@@ -31,7 +31,7 @@ NAMES = {  # -> with which tokens there is an answer
 }
 
 
-async def test_only_the_stated_rights_find_a_name():
+async def test_a_dns_lookup_needs_exactly_the_documented_permissions():
     async with world(1) as made:
         server = await made.start_server("s1")
         await made.wait_for_leader()

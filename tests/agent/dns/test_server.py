@@ -108,7 +108,7 @@ async def test_answers_come_over_udp_and_tcp(backend):
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::"])
-async def test_the_answer_comes_from_the_address_that_was_asked(host):
+async def test_the_answer_comes_from_the_queried_address(host):
     async with serving(ServerLike(), host=host) as server:
         for address in ("127.0.0.1", "127.0.0.9", *(["::1"] if host == "::" else [])):
             with trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as udp:
@@ -118,7 +118,7 @@ async def test_the_answer_comes_from_the_address_that_was_asked(host):
                     assert await udp.recv(512)
 
 
-async def test_a_client_that_keeps_answers_hears_of_changes_and_bears_an_outage(clock):
+async def test_a_caching_agent_sees_changes_and_survives_an_outage(clock):
     backend = MemoryBackend()
     async with serving(backend, use_cache=True) as server:
         edns = question(use_edns=0)
@@ -131,7 +131,7 @@ async def test_a_client_that_keeps_answers_hears_of_changes_and_bears_an_outage(
         assert (await ask(server, question("n1.node.consul"))).rcode() == 2
 
 
-async def test_a_client_that_says_nothing_or_half_is_let_go(clock):
+async def test_a_silent_or_stalled_client_is_disconnected(clock):
     async with serving(ServerLike()) as server:
         for beginning in (b"", b"\0", framed(question())[:-1]):
             async with await trio.open_tcp_stream(*server.address) as stream:
@@ -139,7 +139,7 @@ async def test_a_client_that_says_nothing_or_half_is_let_go(clock):
                 assert await receive_framed(stream) is None
 
 
-async def test_bytes_that_are_no_question_end_a_connection():
+async def test_bytes_that_are_not_a_query_end_a_connection():
     async with serving(ServerLike()) as server:
         async with await trio.open_tcp_stream(*server.address) as stream:
             await stream.send_all(b"\xff\xff" + bytes(100))
@@ -151,7 +151,7 @@ async def test_bytes_that_are_no_question_end_a_connection():
         assert len((await ask(server)).answer) == 3
 
 
-async def test_one_client_has_so_many_connections(monkeypatch):
+async def test_connections_per_client_are_limited(monkeypatch):
     monkeypatch.setattr(dns_server, "CONNECTIONS_PER_CLIENT_MAX", 2)
     async with serving(ServerLike()) as server:
         streams = [await trio.open_tcp_stream(*server.address) for _ in range(2)]
@@ -164,7 +164,7 @@ async def test_one_client_has_so_many_connections(monkeypatch):
             await stream.aclose()
 
 
-async def test_a_flood_of_garbage_leaves_room_for_questions():
+async def test_a_flood_of_garbage_does_not_block_queries():
     async with serving(ServerLike()) as server:
         rng = random.Random(1)
         good = question().to_wire()
@@ -176,7 +176,7 @@ async def test_a_flood_of_garbage_leaves_room_for_questions():
         assert len((await ask(server)).answer) == 3
 
 
-async def test_without_a_leader_it_is_said_that_nobody_knows():
+async def test_without_a_leader_a_query_gets_a_server_failure():
     backend = ServerLike()
     async with serving(backend) as server:
         backend.failure = NoLeader("No cluster leader")
@@ -184,7 +184,7 @@ async def test_without_a_leader_it_is_said_that_nobody_knows():
         assert (answer.rcode(), answer.authority) == (2, [])
 
 
-async def test_questions_that_wait_are_limited(monkeypatch, clock):
+async def test_waiting_queries_are_limited(monkeypatch, clock):
     monkeypatch.setattr(dns_server, "WAITING_MAX", 0)
     async with serving(MemoryBackend()) as server:
         with trio.move_on_after(1) as scope:
@@ -230,7 +230,7 @@ async def name_server(*statuses: int, truncated: bool = False):
             nursery.cancel_scope.cancel()
 
 
-async def test_other_domains_are_asked_of_the_next_server_that_can():
+async def test_other_domains_are_forwarded_to_the_next_working_recursor():
     async with (
         name_server(2) as (broken, first),
         name_server() as (working, second),
@@ -247,14 +247,14 @@ async def test_other_domains_are_asked_of_the_next_server_that_can():
         assert (await ask(server)).flags & dns.flags.RA
 
 
-async def test_when_no_other_server_answers_it_is_said(clock):
+async def test_a_failure_of_all_recursors_is_reported(clock):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         async with serving(ServerLike(), recursors=(f"127.0.0.1:{silent.getsockname()[1]}",)) as server:
             assert (await ask(server, question("www.example.com"))).rcode() == 2
 
 
-async def test_services_elsewhere_are_looked_up_and_over_tcp_when_cut():
+async def test_remote_services_are_resolved_and_retried_over_tcp_when_truncated():
     backend = ServerLike()
     await backend.apply(Register(Node("out", "www.example.com"), Service("out", "out", port=443)))
     async with name_server(truncated=True) as (address, asked), serving(backend, recursors=(address,)) as server:

@@ -235,7 +235,7 @@ def test_the_gateways_own_settings_apply_to_egress_too():
         (PLAIN, [("web", "a.cdn.test", "deny")], ["egress-unauthenticated"]),
     ],
 )
-async def test_a_gateway_that_denies_everyone_or_cannot_identify_callers_is_reported(front, intentions, codes):
+async def test_a_gateway_that_denies_all_callers_or_cannot_identify_them_is_reported(front, intentions, codes):
     backend = MemoryBackend()
     for one in intentions:
         await backend.apply(IntentionUpsert(Intention(*one)))

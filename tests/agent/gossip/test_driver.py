@@ -102,7 +102,7 @@ async def test_ipv6_pool_works(clock):
         await wait_until(lambda: statuses(a) == statuses(b) == {"a": "alive", "b": "alive"})
 
 
-async def test_join_counts_the_reached_and_forgives_the_rest(clock):
+async def test_join_counts_the_reached_addresses_and_tolerates_the_rest(clock):
     a, b = make("a"), make("b")
     async with running(a), trio.open_nursery() as nursery:
         await nursery.start(b.run)
@@ -125,7 +125,7 @@ async def test_failed_join_names_each_address_and_why(clock):
 
 @pytest.mark.parametrize("keys", [(), (KEY,)])
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b""])
-async def test_a_join_at_the_port_of_something_else_asks_whether_it_is_the_right_one(clock, nursery, answer, keys):
+async def test_a_join_at_another_programs_port_suggests_checking_the_port(clock, nursery, answer, keys):
     async def other_server(stream):
         async with stream:
             await stream.receive_some()
@@ -140,7 +140,7 @@ async def test_a_join_at_the_port_of_something_else_asks_whether_it_is_the_right
     nursery.cancel_scope.cancel()
 
 
-async def test_join_gives_up_on_a_peer_that_accepts_and_says_nothing(clock):
+async def test_join_gives_up_on_a_silent_peer(clock):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with running(make("a")) as (a,):
             with pytest.raises(Unreachable, match="no answer within 10 s"):
@@ -158,7 +158,7 @@ async def test_port_in_use_is_a_config_error_that_names_the_address(clock, kind)
             await make("a", port=port).run()
 
 
-def test_bad_configuration_is_refused_before_any_socket():
+def test_bad_configuration_is_rejected_before_any_socket():
     with pytest.raises(ConfigError, match="not an IP address"):
         make("a", host="localhost")
     with pytest.raises(ConfigError, match="16, 24 or 32 bytes"):
@@ -196,7 +196,7 @@ async def test_vanished_member_fails_and_can_be_forced_out_and_pruned(clock):
         assert isinstance(events[-1], MemberReaped)
 
 
-async def test_tags_change_for_all(clock):
+async def test_a_tag_change_reaches_all_members(clock):
     events = []
     async with running(make("a", events=events), make("b")) as (a, b):
         await wait_until(lambda: statuses(a).get("b") == "alive")
@@ -208,7 +208,7 @@ async def test_tags_change_for_all(clock):
         assert b.local_member().tags == {"dc": "dc2"}
 
 
-async def test_restart_on_the_same_port_is_taken_at_once(clock):
+async def test_a_restart_on_the_same_port_works_immediately(clock):
     a = make("a")
     async with running(a):
         first = make("b")
@@ -221,7 +221,7 @@ async def test_restart_on_the_same_port_is_taken_at_once(clock):
             assert statuses(second) == {"a": "alive", "b": "alive"}
 
 
-async def test_encrypted_pool_refuses_plain_text_and_other_keys(clock):
+async def test_encrypted_pool_rejects_plain_text_and_other_keys(clock):
     async with running(make("a", keys=(KEY,)), make("b", keys=(KEY,))) as (a, _):
         await wait_until(lambda: statuses(a) == {"a": "alive", "b": "alive"})
         assert a.statistics()["encrypted"] == "true"
@@ -246,7 +246,7 @@ async def test_encrypted_pool_refuses_plain_text_and_other_keys(clock):
         ((KEY, ""), (KEY, "two"), "has no gossip label, but this agent has one"),
     ],
 )
-async def test_a_join_with_the_wrong_key_or_label_says_in_one_line_what_is_wrong_and_where(clock, pool, joiner, reason):
+async def test_a_join_with_the_wrong_key_or_label_reports_the_cause_in_one_line(clock, pool, joiner, reason):
     there, here = (
         make(name, keys=(key,) if key else (), config=replace(LAN, label=label))
         for name, (key, label) in (("a", pool), ("b", joiner))
@@ -289,7 +289,7 @@ async def test_stray_acks_and_nacks_change_nothing(clock):
         assert statuses(a) == statuses(b) == {"a": "alive", "b": "alive"}
 
 
-async def test_bad_stream_is_told_why_and_closed(clock):
+async def test_a_bad_stream_gets_an_error_and_is_closed(clock):
     async with running(make("a")) as (a,):
         async with await trio.open_tcp_stream(*a.address) as stream:
             await stream.send_all(b"GET / HTTP/1.1\r\n\r\n")
@@ -299,7 +299,7 @@ async def test_bad_stream_is_told_why_and_closed(clock):
         assert a.counters["type"] == 1
 
 
-async def test_stream_ping_is_acked_only_for_us(clock):
+async def test_a_stream_ping_is_acked_only_for_this_node(clock):
     async with running(make("a")) as (a,):
         for node, expected in (("a", Ack(5)), ("b", None)):
             async with await trio.open_tcp_stream(*a.address) as stream:
@@ -316,7 +316,7 @@ async def test_stalled_stream_is_closed_at_its_deadline(clock):
         await wait_until(lambda: a.counters["stream-timeout"] == 1)
 
 
-async def test_stream_reset_at_any_byte_leaves_the_driver_well(clock):
+async def test_a_stream_reset_at_any_byte_leaves_the_driver_working(clock):
     entry = NodeStateEntry("x", bytes((127, 0, 0, 1)), 1, b"", 1, NodeState.LEFT, VERSIONS)
     message = encode_stream(PushPull(True, (entry,), b""), keyring=None, label="")
     async with running(make("a")) as (a,):
@@ -350,7 +350,7 @@ async def test_connections_above_the_limit_are_closed_and_the_rest_served(clock)
             assert await read_reply(stream) == Ack(1)
 
 
-async def test_one_host_that_stalls_its_streams_keeps_nobody_else_out(clock):
+async def test_one_host_that_stalls_its_streams_blocks_no_other(clock):
     async with running(make("a")) as (a,):
         held = [
             await trio.open_tcp_stream(*a.address, local_address="127.0.0.2")
@@ -405,7 +405,7 @@ async def test_listener_survives_running_out_of_descriptors(clock):
         await wait_until(lambda: a._inbound == 0)
 
 
-async def test_large_state_is_taken_over(clock):
+async def test_a_large_state_is_merged(clock):
     entries = tuple(
         NodeStateEntry(f"node-{i}", bytes((127, 99, i >> 8, i & 255)), 7946, b"m" * 100, 1, NodeState.ALIVE, VERSIONS)
         for i in range(3000)

@@ -20,13 +20,13 @@ def address_of(gossip: GossipDriver) -> str:
     return "{}:{}".format(*gossip.address)
 
 
-def test_an_agents_own_address_is_no_one_to_join():
+def test_an_agent_does_not_join_its_own_address():
     own = (("10.0.0.1", 8301), ("0.0.0.0", 8301))
     given = ("10.0.0.1", "10.0.0.1:8301", "10.0.0.2", "10.0.0.1:9999", "not an address:x")
     assert without_own(given, own, default_port=8301) == ("10.0.0.2", "10.0.0.1:9999", "not an address:x")
 
 
-async def test_joining_is_tried_until_somebody_answers(caplog):
+async def test_joining_is_retried_until_a_peer_responds(caplog):
     async with world(expect=1) as cluster:
         lonely = (await cluster.start_client("c1")).cluster.gossip
         cluster.agents.clear()
@@ -41,7 +41,7 @@ async def test_joining_is_tried_until_somebody_answers(caplog):
         assert len(lonely.members()) == 2
 
 
-async def test_an_address_that_leads_to_the_agent_itself_is_no_join(caplog):
+async def test_an_address_that_leads_to_the_agent_itself_does_not_count_as_a_join(caplog):
     async with world(expect=1) as cluster:
         alone = (await cluster.start_client("c1")).cluster.gossip
         cluster.agents.clear()
@@ -55,7 +55,7 @@ async def test_an_address_that_leads_to_the_agent_itself_is_no_join(caplog):
         assert len(alone.members()) == 2
 
 
-async def test_an_agent_that_was_told_to_join_itself_has_nobody_to_find(nursery):
+async def test_an_agent_configured_to_join_only_itself_does_not_retry(nursery):
     async with world(expect=1) as cluster:
         alone = (await cluster.start_client("c1")).cluster.gossip
         own = (address_of(alone),)
@@ -69,7 +69,7 @@ async def test_an_agent_that_was_told_to_join_itself_has_nobody_to_find(nursery)
         nursery.cancel_scope.cancel()
 
 
-async def test_an_agent_that_leaves_looks_for_nobody_any_more():
+async def test_a_leaving_agent_stops_joining():
     async with world(expect=1) as cluster:
         lonely = (await cluster.start_client("c1")).cluster.gossip
         joining = Joining(
@@ -86,14 +86,14 @@ async def test_an_agent_that_leaves_looks_for_nobody_any_more():
                 joining.stop_looking()
 
 
-async def test_too_many_failed_attempts_end_it():
+async def test_joining_stops_after_the_maximum_attempts():
     async with world(expect=1) as cluster:
         lonely = (await cluster.start_client("c1")).cluster.gossip
         with pytest.raises(ConfigError, match=r"retry_join: .* 2 attempts"):
             await retry_join(lonely, ("127.0.0.1:1",), interval_s=0.01, attempts_max=2)
 
 
-async def test_a_restarted_agent_finds_its_peers_and_hears_only_what_is_new(tmp_path, nursery):
+async def test_a_restarted_agent_finds_its_peers_and_receives_only_new_events(tmp_path, nursery):
     heard = {"a": [], "b": []}
 
     def driver(name):

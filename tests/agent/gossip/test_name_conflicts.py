@@ -9,7 +9,7 @@ from tests.support.agents.clusters import until
 from tests.support.agents.gossip_agents import gossip_driver
 
 
-async def test_the_node_that_nobody_means_by_its_name_says_what_to_do(nursery, caplog, monkeypatch):
+async def test_the_loser_of_a_name_conflict_logs_what_to_do(nursery, caplog, monkeypatch):
     monkeypatch.setattr(name_conflicts, "SETTLE_S", 0.1)
     watchers = []
 

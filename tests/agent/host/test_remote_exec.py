@@ -41,7 +41,7 @@ async def written(backend: MemoryBackend, name: str) -> None:
             index = (await backend.read(ListKv("_rexec/"), ReadOptions(min_index=index))).meta.index
 
 
-async def test_a_long_output_comes_whole_and_before_the_status(nursery):
+async def test_a_long_output_arrives_whole_and_before_the_exit_status(nursery):
     backend = await stored(Command="seq 3000; exit 4")
     executor = RemoteExecutor(backend, "n1", enabled=True)
     nursery.start_soon(executor.run)
@@ -53,7 +53,7 @@ async def test_a_long_output_comes_whole_and_before_the_status(nursery):
     assert backend.commands[-1].key.endswith("/exit")
 
 
-async def test_what_cannot_be_run_has_a_status_too(nursery):
+async def test_a_command_that_cannot_start_has_an_exit_status(nursery):
     backend = await stored(Args=["/no/such"])
     executor = RemoteExecutor(backend, "n1", enabled=True)
     nursery.start_soon(executor.run)
@@ -66,7 +66,7 @@ async def test_what_cannot_be_run_has_a_status_too(nursery):
     }
 
 
-async def test_a_quiet_command_gives_signs_of_life_and_ends_with_its_session(tmp_path, nursery):
+async def test_a_quiet_command_sends_heartbeats_and_ends_with_its_session(tmp_path, nursery):
     fifo = tmp_path / "alive"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)

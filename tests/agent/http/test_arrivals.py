@@ -10,7 +10,7 @@ from agent.http.arrivals import Arrivals, Seen
 from tests.support.host.deadlines import DEADLINE_S
 
 
-async def test_news_from_elsewhere_wake_the_one_who_waits_and_nobody_once_all_is_over(nursery):
+async def test_an_external_event_wakes_the_waiter_but_not_after_shutdown(nursery):
     arrivals, news = Arrivals(), []
     ours, theirs = socket.socketpair()
     scope = trio.CancelScope()
@@ -37,7 +37,7 @@ async def test_news_from_elsewhere_wake_the_one_who_waits_and_nobody_once_all_is
     theirs.close()
 
 
-async def test_end_behind_data_is_looked_at_too(nursery):
+async def test_an_end_of_input_after_data_is_noticed(nursery):
     arrivals, received = Arrivals(), []
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -62,7 +62,7 @@ async def test_end_behind_data_is_looked_at_too(nursery):
     ours.close()
 
 
-async def test_what_comes_while_many_are_answered_is_answered_before_other_tasks_have_their_turn(nursery):
+async def test_requests_that_arrive_during_a_batch_are_served_before_other_tasks_run(nursery):
     arrivals, order = Arrivals(), []
     pairs = [socket.socketpair() for _ in range(3)]
 

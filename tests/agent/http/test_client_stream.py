@@ -19,7 +19,7 @@ async def pair() -> AsyncIterator[tuple[ClientStream, trio.SocketStream]]:
     plain.close()
 
 
-async def test_what_is_sent_arrives_both_ways(pair):
+async def test_data_arrives_in_both_directions(pair):
     plain, peer = pair
     assert plain.receive_now(4) is None
     assert plain.send_now(b"answer") == b""
@@ -31,7 +31,7 @@ async def test_what_is_sent_arrives_both_ways(pair):
     assert not plain.may_have_more
 
 
-async def test_more_than_the_kernel_takes_waits_for_the_peer(pair, nursery):
+async def test_a_send_beyond_the_kernel_buffer_waits_for_the_peer(pair, nursery):
     plain, peer = pair
     data = bytes(range(256)) * 20_000
     rest = plain.send_now(data)
@@ -44,7 +44,7 @@ async def test_more_than_the_kernel_takes_waits_for_the_peer(pair, nursery):
     assert received == data
 
 
-async def test_peer_that_left_is_told_apart_from_our_own_close(pair):
+async def test_a_remote_close_is_distinguished_from_a_local_one(pair):
     plain, peer = pair
     plain.send_eof()
     assert await peer.receive_some() == b""

@@ -104,7 +104,7 @@ async def serving(
     watchers.close()
 
 
-async def test_pipelined_requests_are_answered_in_order(autojump_clock):
+async def test_pipelined_requests_get_responses_in_order(autojump_clock):
     async with serving() as client:
         await client.stream.send_all(
             b"GET /v1/test/sleep?s=5 HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -119,7 +119,7 @@ async def test_pipelined_requests_are_answered_in_order(autojump_clock):
         assert received.endswith(b"v")
 
 
-async def test_connection_is_reused_until_the_client_says_close(autojump_clock):
+async def test_a_connection_is_reused_until_the_client_sends_connection_close(autojump_clock):
     async with serving() as client:
         for _ in range(3):
             assert (await client.ask("GET /v1/status/leader HTTP/1.1")).status == 200
@@ -134,7 +134,7 @@ async def test_silent_client_is_closed_after_the_header_deadline(autojump_clock)
         assert trio.current_time() == pytest.approx(10.0)
 
 
-async def test_header_that_drips_is_cut_at_the_deadline(autojump_clock):
+async def test_slowly_sent_headers_are_cut_at_the_deadline(autojump_clock):
     async with serving() as client:
         assert (await client.ask("GET /v1/status/leader HTTP/1.1")).status == 200
         start = trio.current_time()
@@ -155,7 +155,7 @@ async def test_header_that_drips_is_cut_at_the_deadline(autojump_clock):
         assert trio.current_time() - start <= 13  # 10 s after its first byte
 
 
-async def test_body_that_stalls_is_given_up(autojump_clock):
+async def test_a_stalled_body_times_out(autojump_clock):
     async with serving() as client:
         await client.send("PUT /v1/kv/k HTTP/1.1", "Content-Length: 10", body=b"half")
         assert await client.stream.receive_some() == b""
@@ -163,7 +163,7 @@ async def test_body_that_stalls_is_given_up(autojump_clock):
         assert client.backend.commands == []
 
 
-async def test_body_that_drips_has_no_more_time_than_any_other(autojump_clock):
+async def test_a_slowly_sent_body_gets_no_extra_time(autojump_clock):
     async with serving() as client:
         await client.send("PUT /v1/kv/k HTTP/1.1", "Content-Length: 1000", body=b"x")
         with suppress(trio.BrokenResourceError):
@@ -209,7 +209,7 @@ async def test_blocking_query_wakes_on_the_change_it_waits_for(autojump_clock):
         ("&wait=120000ms", 120),
     ],
 )
-async def test_blocking_query_times_out_with_the_current_answer(autojump_clock, query, seconds):
+async def test_a_blocking_query_times_out_with_the_current_result(autojump_clock, query, seconds):
     async with serving() as client:
         await client.ask("PUT /v1/kv/a HTTP/1.1", "Content-Length: 1", body=b"1")
         answer = await client.ask(f"GET /v1/kv/a?index=10{query} HTTP/1.1")
@@ -239,7 +239,7 @@ async def test_missing_key_blocks_with_404(autojump_clock):
         assert trio.current_time() == pytest.approx(5.0)
 
 
-async def test_client_that_leaves_a_blocking_query_frees_its_watch_at_once(autojump_clock):
+async def test_a_client_that_leaves_a_blocking_query_frees_its_watch_immediately(autojump_clock):
     async with serving() as client:
         await client.send("GET /v1/catalog/nodes?index=5 HTTP/1.1")
         await trio.sleep(1)
@@ -250,7 +250,7 @@ async def test_client_that_leaves_a_blocking_query_frees_its_watch_at_once(autoj
         assert trio.current_time() == pytest.approx(1.0)
 
 
-async def test_client_that_stops_sending_after_a_write_still_gets_its_answer(autojump_clock):
+async def test_a_client_that_half_closes_after_a_write_still_gets_its_response(autojump_clock):
     async with serving() as client:
         await client.send("PUT /v1/test/sleep?s=3 HTTP/1.1")
         await client.stream.send_eof()
@@ -259,7 +259,7 @@ async def test_client_that_stops_sending_after_a_write_still_gets_its_answer(aut
         await client.done.wait()
 
 
-async def test_request_sent_behind_a_blocking_query_is_answered_after_it(autojump_clock):
+async def test_a_request_pipelined_after_a_blocking_query_is_served_after_it(autojump_clock):
     async with serving() as client:
         await client.send("GET /v1/catalog/nodes?index=5&wait=20s HTTP/1.1")
         await trio.sleep(1)
@@ -271,7 +271,7 @@ async def test_request_sent_behind_a_blocking_query_is_answered_after_it(autojum
         assert trio.current_time() == pytest.approx(20.0)
 
 
-async def test_drain_ends_waiting_and_idle_connections_but_not_an_answer_in_progress(autojump_clock):
+async def test_a_drain_ends_waiting_and_idle_connections_but_not_a_response_in_progress(autojump_clock):
     async with serving() as waiting, serving() as idle, serving() as busy, serving() as fresh:
         await waiting.send("GET /v1/catalog/nodes?index=5 HTTP/1.1")
         await idle.ask("GET /v1/status/leader HTTP/1.1")
@@ -286,7 +286,7 @@ async def test_drain_ends_waiting_and_idle_connections_but_not_an_answer_in_prog
         assert (answer.status, answer.headers["connection"]) == (200, "close")
 
 
-async def test_handler_that_never_answers_is_given_up(autojump_clock):
+async def test_a_handler_that_never_responds_times_out(autojump_clock):
     async with serving() as client:
         answer = await client.ask("GET /v1/test/sleep?s=100000 HTTP/1.1")
         assert (answer.status, client.log) == (500, ["cancelled"])
@@ -301,7 +301,7 @@ async def test_bug_in_a_handler_is_a_500_and_the_connection_goes_on(autojump_clo
         assert (await client.ask("GET /v1/status/leader HTTP/1.1")).status == 200
 
 
-async def test_oversized_body_is_refused_before_it_is_read(autojump_clock):
+async def test_oversized_body_is_rejected_before_it_is_read(autojump_clock):
     async with serving() as client:
         answer = await client.ask("PUT /v1/kv/k HTTP/1.1", "Content-Length: 1000000000", "Expect: 100-continue")
         assert (answer.status, answer.headers["connection"]) == (413, "close")
@@ -332,13 +332,13 @@ async def test_client_that_waits_for_continue_gets_it(autojump_clock):
 
 
 @pytest.mark.parametrize("framing", ["Content-Length: 1", "Transfer-Encoding: chunked"])
-async def test_refused_client_is_not_asked_for_its_body(autojump_clock, framing):
+async def test_a_rejected_client_gets_no_100_continue(autojump_clock, framing):
     async with serving() as client:
         answer = await client.ask("PUT /nope HTTP/1.1", framing, "Expect: 100-continue")
         assert (answer.status, answer.headers["connection"]) == (404, "close")
 
 
-async def test_small_body_of_a_refused_request_keeps_the_connection(autojump_clock):
+async def test_small_body_of_a_rejected_request_keeps_the_connection(autojump_clock):
     async with serving() as client:
         assert (await client.ask("PUT /nope HTTP/1.1", "Content-Length: 4", body=b"body")).status == 404
         assert (await client.ask("GET /v1/status/leader HTTP/1.1")).status == 200
@@ -363,7 +363,7 @@ async def test_small_body_of_a_refused_request_keeps_the_connection(autojump_clo
         (["nonsense"], 400, ""),
     ],
 )
-async def test_what_is_no_request_of_ours(autojump_clock, lines, status, text):
+async def test_invalid_requests_are_rejected(autojump_clock, lines, status, text):
     async with serving() as client:
         answer = await client.ask(*lines)
         assert (answer.status, answer.body.decode()[: len(text)]) == (status, text)
@@ -371,7 +371,7 @@ async def test_what_is_no_request_of_ours(autojump_clock, lines, status, text):
             assert answer.headers["allow"] == "OPTIONS,GET,PUT,DELETE"
 
 
-async def test_options_head_and_redirect(autojump_clock):
+async def test_options_head_and_redirects_are_handled(autojump_clock):
     async with serving() as client:
         options = await client.ask("OPTIONS /v1/kv/k HTTP/1.1")
         assert (options.status, options.body, options.headers["allow"]) == (200, b"", "OPTIONS,GET,PUT,DELETE")
@@ -399,7 +399,7 @@ async def test_head_never_writes(autojump_clock):
         assert client.backend.commands == []
 
 
-async def test_json_is_indented_when_asked(autojump_clock):
+async def test_json_is_indented_on_request(autojump_clock):
     async with serving() as client:
         answer = await client.ask("GET /v1/catalog/datacenters?pretty HTTP/1.1")
         assert answer.body == b'[\n    "dc1"\n]\n'
@@ -407,7 +407,7 @@ async def test_json_is_indented_when_asked(autojump_clock):
         assert (await client.ask("GET /v1/catalog/datacenters HTTP/1.1")).body == b'[\n    "dc1"\n]\n'
 
 
-async def test_large_answers_are_compressed_for_clients_that_ask(autojump_clock):
+async def test_large_responses_are_compressed_for_clients_that_accept_it(autojump_clock):
     async with serving() as client:
         plain = await client.ask("GET /v1/test/large HTTP/1.1")
         assert "content-encoding" not in plain.headers
@@ -420,7 +420,7 @@ async def test_large_answers_are_compressed_for_clients_that_ask(autojump_clock)
         assert "content-encoding" not in small.headers
 
 
-async def test_page_of_a_rebound_name_is_refused_on_loopback(autojump_clock):
+async def test_a_dns_rebinding_request_is_rejected_on_loopback(autojump_clock):
     async with serving() as client:
         for host, status in (
             ("127.0.0.1:8500", 200),
@@ -445,7 +445,7 @@ async def test_page_of_a_rebound_name_is_refused_on_loopback(autojump_clock):
             assert (await read_answer(client.stream)).status == 200
 
 
-async def test_page_of_another_origin_may_not_write(autojump_clock):
+async def test_a_cross_origin_page_may_not_write(autojump_clock):
     async with serving() as client:
         for origin, status in (
             ("http://localhost", 200),
@@ -462,7 +462,7 @@ async def test_page_of_another_origin_may_not_write(autojump_clock):
         assert (answer.status, answer.headers["access-control-allow-origin"]) == (200, "*")
 
 
-async def test_every_answer_declares_its_type_and_forbids_sniffing(autojump_clock):
+async def test_every_response_declares_its_type_and_forbids_sniffing(autojump_clock):
     async with serving() as client:
         for line in ("GET /v1/status/leader", "GET /nope", "OPTIONS /v1/kv/k", "GET /v1/kv/k?index=x", "GET /v1//x"):
             answer = await client.ask(f"{line} HTTP/1.1")
@@ -535,7 +535,7 @@ def test_random_bytes_get_a_400_or_a_close(data):
     assert received == b"" or received.startswith(b"HTTP/1.1 ")
 
 
-async def test_end_that_comes_with_a_request_is_noticed(autojump_clock):
+async def test_an_end_of_input_that_arrives_with_a_request_is_noticed(autojump_clock):
     async with serving() as client:
         await client.ask("GET /v1/status/leader HTTP/1.1")  # others are waited for by all connections' watcher
         await client.send("GET /v1/status/leader HTTP/1.1")
@@ -545,7 +545,7 @@ async def test_end_that_comes_with_a_request_is_noticed(autojump_clock):
         assert trio.current_time() == 0
 
 
-async def test_request_that_comes_as_the_connection_is_drained_is_answered(autojump_clock):
+async def test_a_request_that_arrives_during_a_drain_is_served(autojump_clock):
     async with serving() as client:
         await trio.testing.wait_all_tasks_blocked()
         await client.send("PUT /v1/kv/k HTTP/1.1", "Content-Length: 1", body=b"v")
@@ -556,7 +556,7 @@ async def test_request_that_comes_as_the_connection_is_drained_is_answered(autoj
         await client.done.wait()
 
 
-async def test_handler_without_an_end_is_answered_and_the_connection_closed(autojump_clock):
+async def test_a_handler_that_never_ends_gets_an_error_response_and_a_close(autojump_clock):
     async with serving(HttpSettings(limits=HttpLimits(handler_s=5))) as client:
         answer = await client.ask("PUT /v1/test/sleep?s=1000 HTTP/1.1")
         assert (answer.status, answer.body) == (500, b"The request took too long")

@@ -31,7 +31,7 @@ async def test_overdue_wait_is_cancelled_and_no_other(autojump_clock, nursery):
         assert at <= when <= at + 0.1
 
 
-async def test_deadline_that_was_put_off_does_not_strike(autojump_clock, nursery):
+async def test_a_postponed_deadline_does_not_fire(autojump_clock, nursery):
     deadlines = Deadlines()
     nursery.start_soon(deadlines.run)
     start = trio.current_time()
@@ -60,7 +60,7 @@ async def test_scope_cancelled_by_someone_else_is_not_overdue(autojump_clock, nu
 
 
 @pytest.mark.sources  # nobody can derive from a compiled class
-async def test_watcher_sleeps_while_every_deadline_is_far_away(autojump_clock, nursery):
+async def test_the_watcher_sleeps_until_a_deadline_is_close(autojump_clock, nursery):
     looks = 0
 
     class Counting(Deadlines):

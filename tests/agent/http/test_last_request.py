@@ -63,7 +63,7 @@ def similar(data, line):
 
 @given(requests, st.lists(requests, min_size=1, max_size=3))
 @example(request("GET", "/v1/kv/a", "1.1", "Host: a\r\n"), [request("GET", "/v1/kv/b?x=1", "1.1", "")])
-def test_requests_are_what_the_codec_would_read(first, others):
+def test_cached_requests_equal_what_the_codec_parses(first, others):
     last = LastRequest()
     events, may_follow = read(first)
     if not may_follow:
@@ -75,7 +75,7 @@ def test_requests_are_what_the_codec_would_read(first, others):
             assert known is None or known == read(data)[0]
 
 
-def test_another_target_with_the_same_headers_is_known():
+def test_another_target_with_the_same_headers_hits_the_cache():
     last = LastRequest()
     first = request("GET", "/v1/kv/a", "1.1", "Host: a\r\n")
     last.take(first, read(first)[0])

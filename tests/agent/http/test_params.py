@@ -22,7 +22,7 @@ def test_boolean_switches_count_in_every_spelling(query):
     assert Params(query).consistency() == "stale"
 
 
-def test_defaults():
+def test_parameters_have_defaults():
     assert Params("").read_options() == ReadOptions(min_index=0, wait_s=300.0, consistency="default")
 
 
@@ -44,7 +44,7 @@ def test_defaults():
         ("index=18446744073709551615", ReadOptions(2**64 - 1)),
     ],
 )
-def test_read_options(query, options):
+def test_read_options_are_parsed(query, options):
     assert Params(query).read_options() == options
 
 
@@ -53,7 +53,7 @@ def test_read_options(query, options):
     ["index=-1", "index=18446744073709551616", "index=x", "index=1.5", "index=%2B1", "index=1_0", "index=٣",
      "wait=10", "wait=1e9", "wait=s", "wait=" + "1" * 100 + "s", "wait=NaN", "stale&consistent", "cached&consistent"],
 )  # fmt: skip
-def test_bad_read_options_are_refused(query):
+def test_bad_read_options_are_rejected(query):
     with pytest.raises(InvalidRequest):
         Params(query).read_options()
 
@@ -64,11 +64,11 @@ def test_datacenter_wins_over_dc_and_the_first_of_equal_names_counts():
     assert Params("").datacenter() == ""
 
 
-def test_node_meta_pairs():
+def test_node_meta_pairs_are_parsed():
     assert Params("node-meta=a:b&node-meta=c:d:e&node-meta=f").node_meta() == {"a": "b", "c": "d:e", "f": ""}
 
 
-def test_too_many_parameters_and_bad_encoding_are_refused():
+def test_too_many_parameters_and_bad_encoding_are_rejected():
     Params("&".join(["a=1"] * PARAMS_MAX))
     with pytest.raises(InvalidRequest):
         Params("&".join(["a=1"] * (PARAMS_MAX + 1)))
@@ -77,7 +77,7 @@ def test_too_many_parameters_and_bad_encoding_are_refused():
 
 
 @given(st.lists(st.tuples(TEXT, TEXT), max_size=10))
-def test_what_was_encoded_comes_back(pairs):
+def test_encoded_parameters_round_trip(pairs):
     params = Params(urlencode(pairs))
     for name, value in pairs:
         assert params.has(name)
@@ -86,20 +86,20 @@ def test_what_was_encoded_comes_back(pairs):
 
 
 @given(st.text(st.characters(exclude_categories=("Cs",)), max_size=60))
-def test_any_query_string_is_read_or_refused(query):
+def test_any_query_string_is_read_or_rejected(query):
     with suppress(InvalidRequest):
         Params(query).read_options()
 
 
 @given(st.sampled_from(["index", "wait", "max_stale", "flags", "passing", "cas"]), TEXT)
-def test_any_value_is_read_or_refused(name, value):
+def test_any_value_is_read_or_rejected(name, value):
     params = Params(urlencode({name: value}))
     for read in (params.read_options, lambda: params.unsigned(name), lambda: params.flag(name)):
         with suppress(InvalidRequest):
             read()
 
 
-def test_index_of_zero_is_told_as_one():
+def test_an_index_of_zero_is_reported_as_one():
     headers = dict(query_headers(ReadMeta(0, known_leader=False, last_contact_s=1.5), ReadOptions(consistency="stale")))
     assert headers == {
         "X-Consul-Index": "1",
@@ -152,7 +152,7 @@ ROUTER = Router(
         ("/v1%2Fkv/a", None),
     ],
 )
-def test_routes(path, captures):
+def test_paths_are_matched_to_routes(path, captures):
     match = ROUTER.match(path)
     assert (None if match is None else dict(match.captures)) == captures
 

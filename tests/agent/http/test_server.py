@@ -106,7 +106,7 @@ async def test_unspecified_ipv6_address_serves_ipv4_too():
                 assert (await ask(stream)).endswith(b"\r\n\r\n" + host.encode())
 
 
-async def test_port_in_use_is_one_line_with_key_and_address():
+async def test_a_port_in_use_gives_a_one_line_error_with_its_key_and_address():
     async with serving() as server:
         port = server.addresses[0][1]
         second = HttpServer(
@@ -124,7 +124,7 @@ async def test_unusable_address_is_a_config_error(host, port):
         await server.listen()
 
 
-async def test_client_over_its_limit_gets_429_and_others_are_served():
+async def test_a_client_over_its_limit_gets_429_and_others_are_served():
     async with serving(limits=HttpLimits(connections_per_client=2)) as server:
         held = [await trio.open_tcp_stream(*server.addresses[0]) for _ in range(2)]
         await until(lambda: server.connection_count == 2)
@@ -143,7 +143,7 @@ async def test_client_over_its_limit_gets_429_and_others_are_served():
         await held[1].aclose()
 
 
-async def test_limit_of_zero_per_client_means_none():
+async def test_a_per_client_limit_of_zero_means_unlimited():
     async with serving(limits=HttpLimits(connections_per_client=0)) as server:
         stream = await trio.open_tcp_stream(*server.addresses[0])
         assert (await ask(stream)).startswith(b"HTTP/1.1 200 ")
@@ -182,7 +182,7 @@ async def test_a_full_api_serves_single_requests_from_its_host_but_no_blocking_q
                 assert await excess.receive_some() == b""
 
 
-async def test_requests_are_timed_and_refusals_counted(caplog):
+async def test_requests_are_timed_and_rejections_counted(caplog):
     caplog.set_level("DEBUG", logger="mesh.http")
     metrics = Metrics(lambda: 1000.0)
     async with serving(limits=HttpLimits(connections_per_client=1), metrics=metrics) as server:
@@ -219,7 +219,7 @@ async def test_exhausted_descriptors_pause_accepting_and_nothing_ends(monkeypatc
     assert caplog.text.count("ulimit") == 1
 
 
-async def test_reset_at_any_moment_harms_nobody_else():
+async def test_a_reset_at_any_moment_affects_no_other_client():
     async with serving() as server:
         for sent in (b"", b"GET /cl", b"GET /forever?index=1 HTTP/1.1\r\nHost: a\r\n\r\n", b"\x00\xff" * 50):
             stream = await trio.open_tcp_stream(*server.addresses[0])
@@ -234,7 +234,7 @@ async def test_reset_at_any_moment_harms_nobody_else():
             assert (await ask(stream)).startswith(b"HTTP/1.1 200 ")
 
 
-async def test_refused_upload_can_still_read_its_answer():
+async def test_a_rejected_upload_can_still_read_its_response():
     async with serving() as server, await trio.open_tcp_stream(*server.addresses[0]) as stream:
         received = bytearray()
 
@@ -249,7 +249,7 @@ async def test_refused_upload_can_still_read_its_answer():
         assert received.startswith(b"HTTP/1.1 413 ")
 
 
-async def test_drain_answers_what_is_in_progress_then_run_ends():
+async def test_a_drain_finishes_requests_in_progress_and_then_run_returns():
     server = HttpServer(ROUTES, (LOOPBACK,), HttpSettings(), Runtime(seed=1))
     await server.listen()
     address = server.addresses[0]
@@ -319,7 +319,7 @@ def tls_contexts(tmp_path_factory):
     return server, ssl.create_default_context(cafile=str(path))
 
 
-async def test_https_serves_blocking_queries_and_notices_who_leaves(tls_contexts):
+async def test_https_serves_blocking_queries_and_notices_disconnects(tls_contexts):
     server_side, client_side = tls_contexts
     async with serving(TcpListen("ports.https", "127.0.0.1", 0, server_side)) as server:
         port = server.addresses[0][1]
@@ -363,7 +363,7 @@ async def test_abandoned_blocking_queries_leave_nothing_behind(api):
     await until(lambda: len(backend.registry) == 0 and api.server.connection_count == 0)
 
 
-async def test_what_is_blocked_is_refused_however_it_is_spelt():
+async def test_a_blocked_endpoint_is_denied_in_any_spelling():
     async with serving(blocked=("/items/a",)) as server:
         for path, status in (("/items/a/b", 403), ("/%69tems/%61b", 403), ("/items//a", 301), ("/items/b", 200)):
             async with await trio.open_tcp_stream(*server.addresses[0]) as stream:
@@ -380,7 +380,7 @@ async def test_only_some_networks_may_write():
                 assert (await ask(stream)).startswith(b"HTTP/1.1 200 ")
 
 
-async def test_a_unix_socket_has_the_permissions_that_were_asked_for(tmp_path):
+async def test_a_unix_socket_has_the_configured_permissions(tmp_path):
     path = tmp_path / "http.sock"
     async with serving(UnixListen("addresses.http", path, 0o660, str(os.getuid()), str(os.getgid()))):
         assert stat.S_IMODE(path.stat().st_mode) == 0o660

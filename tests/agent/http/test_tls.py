@@ -58,7 +58,7 @@ async def ask(server: HttpServer, context: ssl.SSLContext, name: str = "localhos
             return str(error.__cause__).encode(), serial
 
 
-async def test_only_clients_of_our_ca_come_in_and_a_reload_changes_both(folder, nursery):
+async def test_only_clients_of_the_ca_are_accepted_and_a_reload_replaces_certificate_and_ca(folder, nursery):
     async def handler(_request):
         return json_response(1)
 
@@ -97,7 +97,7 @@ async def test_messages_of_many_records_pass_both_ways_again_and_again(folder, n
         assert await stream.receive_some() == b""  # told by TLS itself: without that, this client would raise
 
 
-async def test_client_that_shows_no_certificate_hears_why(folder, nursery):
+async def test_a_client_without_a_certificate_gets_an_alert(folder, nursery):
     context = https_context(listener(verify_incoming=True, ca_file=CA))
     server = HttpServer([], (TcpListen("ports.https", "127.0.0.1", 0, context),), HttpSettings(), Runtime())
     await server.listen()
@@ -110,7 +110,7 @@ async def test_client_that_shows_no_certificate_hears_why(folder, nursery):
     assert "certificate required" in str(raised.value.__cause__)
 
 
-def test_versions_and_ciphers_are_those_asked_for(folder):
+def test_versions_and_ciphers_are_as_configured(folder):
     suites = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"
     context = https_context(listener(tls_cipher_suites=suites))
     names = {cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] == "TLSv1.2"}
@@ -118,7 +118,7 @@ def test_versions_and_ciphers_are_those_asked_for(folder):
     assert https_context(listener(tls_min_version="TLSv1_3")).minimum_version == ssl.TLSVersion.TLSv1_3
 
 
-def test_a_folder_of_authorities_counts_whole_and_bad_files_are_named(folder):
+def test_all_cas_in_a_folder_are_loaded_and_bad_files_are_named(folder):
     authorities = folder / "authorities"
     (authorities / "deeper").mkdir(parents=True)
     with pytest.raises(ConfigError, match=r"ca_path: there is no file in .*authorities"):

@@ -43,7 +43,7 @@ async def test_keys_come_from_an_address_or_a_file(tmp_path):
         ("200 OK", b"\x1f\x8b", "Content-Encoding: gzip", "an invalid JWKS"),
     ],
 )
-async def test_an_address_that_does_not_answer_with_keys_is_named(line, body, header, problem):
+async def test_a_url_that_returns_no_keys_is_reported(line, body, header, problem):
     async with listening(answer_with(line, body, header)) as address:
         url = f"http://{address}/keys"
         text = await refusal(KeySource(url=url))
@@ -51,14 +51,14 @@ async def test_an_address_that_does_not_answer_with_keys_is_named(line, body, he
         assert problem in text
 
 
-async def test_an_address_that_is_slow_or_dead_is_given_up():
+async def test_a_slow_or_dead_url_times_out():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}/"
         assert "within 0.2 s" in await refusal(KeySource(url=url, timeout_s=0.2))
     assert f"the request to {url} failed" in await refusal(KeySource(url=url))
 
 
-async def test_the_last_good_keys_go_on_and_new_ones_count(tmp_path):
+async def test_the_last_good_keys_stay_in_use_until_new_ones_arrive(tmp_path):
     answers = {"line": "200 OK", "body": KEYS.encode()}
     told = trio.Event()
 
@@ -93,7 +93,7 @@ async def test_the_last_good_keys_go_on_and_new_ones_count(tmp_path):
     assert "two" in after_restart.keys(source)
 
 
-async def test_an_unknown_key_has_its_issuer_asked_again_but_not_at_once(autojump_clock, monkeypatch):
+async def test_an_unknown_key_causes_a_rate_limited_refetch(autojump_clock, monkeypatch):
     asked = []
 
     async def fetch(source):
@@ -114,7 +114,7 @@ async def test_an_unknown_key_has_its_issuer_asked_again_but_not_at_once(autojum
     assert [round(at - asked[0]) for at in asked] == [0, 10, 104]
 
 
-async def test_a_damaged_file_of_keys_is_no_hindrance(tmp_path):
+async def test_a_damaged_key_cache_is_ignored(tmp_path):
     (tmp_path / "issuer-keys.json").write_text("{")
     key_sets = KeySets(random.Random(1), data_dir=tmp_path)
     await key_sets.restore()

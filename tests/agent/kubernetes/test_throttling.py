@@ -39,7 +39,7 @@ class ApiServer:
 
 
 @pytest.mark.parametrize("status", [429, 503])
-async def test_a_request_is_repeated_after_the_delay_that_the_server_asks_for(status, autojump_clock):
+async def test_a_request_is_retried_after_the_servers_retry_after(status, autojump_clock):
     server = ApiServer(error(status, "5"), error(status, "2"), LISTED)
     assert await server.client.request("GET", "/") == LISTED.content
     assert [at_s for at_s, _ in server.seen] == [0, 5, 7]

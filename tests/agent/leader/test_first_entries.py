@@ -59,7 +59,7 @@ async def test_a_cluster_begins_with_the_entries_of_its_configuration(tmp_path: 
     assert await protocol() == {"protocol": "grpc"}
 
 
-def test_an_entry_that_makes_no_sense_is_refused_before_anything_starts(tmp_path: Path) -> None:
+def test_an_invalid_bootstrap_entry_is_rejected_at_startup(tmp_path: Path) -> None:
     path = tmp_path / "a.hcl"
     path.write_text(FIRST.replace("weight = 100 }", "weight = 10 }"))
     with pytest.raises(ConfigError, match=r"a\.hcl:5: config_entries\.bootstrap\[0\]: .* must be 100, not 10"):

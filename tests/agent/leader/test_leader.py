@@ -57,7 +57,7 @@ def serf_health(cluster, node: str) -> tuple[str, str] | None:
 # -- with real servers
 
 
-async def test_members_become_nodes_and_servers_a_service():
+async def test_members_become_nodes_and_servers_become_a_service():
     async with three_servers() as cluster:
         await cluster.start_client("c1")
         await until(lambda: node_names(cluster) == ["c1", "s1", "s2", "s3"])
@@ -72,7 +72,7 @@ async def test_members_become_nodes_and_servers_a_service():
         assert {serf_health(cluster, name) for name in node_names(cluster)} == {("passing", ALIVE_OUTPUT)}
 
 
-async def test_the_log_calls_the_leader_by_its_name(caplog):
+async def test_the_log_names_the_leader(caplog):
     caplog.set_level("INFO", "mesh.raft")
     async with three_servers() as cluster:
         (leader,) = (name for name, agent in cluster.agents.items() if agent is cluster.leader())
@@ -226,7 +226,7 @@ async def test_a_rebuilt_server_leads_while_the_lost_one_is_still_a_voter_at_its
         assert raft.status.voters["id-s3"] == raft.status.voters["new-s3"]
 
 
-async def test_a_new_server_is_no_voter_before_it_has_heard_that_it_may_vote(monkeypatch):
+async def test_a_new_server_does_not_vote_before_it_is_admitted(monkeypatch):
     """Else it makes a majority larger and is of no use to it: beside a lost voter, no election could be won again."""
     async with world(expect=1) as cluster:
         leader = (await cluster.start_server("s1")).cluster
@@ -345,7 +345,7 @@ async def test_registering_many_members_lists_the_pool_only_twice():
     assert (len(catalog.names()), len(listings)) == (50, 2)
 
 
-async def test_what_the_agent_said_of_its_own_node_is_kept():
+async def test_the_leader_keeps_the_node_fields_that_the_agent_registered():
     catalog = Catalog(member("c1"))
     await catalog.commit(Register(Node("c1", "10.0.0.1", "id-c1", "dc1", {"wan": "1.2.3.4"}, {"rack": "7"})))
     await catalog.reconciler.reconcile_all()
@@ -384,7 +384,7 @@ async def test_a_renamed_host_loses_its_old_name():
     assert catalog.names() == ["c9"]
 
 
-async def test_two_living_hosts_with_one_id_do_not_take_turns(caplog):
+async def test_two_live_hosts_with_one_id_do_not_overwrite_each_other_repeatedly(caplog):
     catalog = Catalog(member("c1", node_id="one"))
     await catalog.reconciler.reconcile_all()
     catalog.members = (member("c1", node_id="one"), member("c2", node_id="one"))
@@ -403,7 +403,7 @@ async def test_nodes_registered_from_outside_are_left_alone(autojump_clock):
     assert catalog.names() == ["external", "s1"]
 
 
-async def test_a_node_that_gossip_forgot_goes_only_after_a_while(autojump_clock):
+async def test_a_node_that_gossip_forgot_is_removed_only_after_a_delay(autojump_clock):
     catalog = Catalog(SERVER, member("c1"))
     await catalog.reconciler.reconcile_all()
     catalog.members = (SERVER,)
@@ -466,7 +466,7 @@ async def test_the_leader_never_deregisters_itself():
 
 
 @pytest.mark.parametrize("tags", [{"port": "x"}, {"port": "0"}, {"port": "99999"}, {"port": ""}, {"expect": "-"}])
-async def test_a_server_with_senseless_tags_is_no_server_but_still_a_node(tags):
+async def test_a_server_with_invalid_tags_is_registered_only_as_a_node(tags):
     catalog = Catalog(member("s9", **{"role": "consul", "port": "8300", **tags}))
     await catalog.reconciler.reconcile_all()
     assert catalog.names() == ["s9"]
@@ -478,7 +478,7 @@ async def test_members_of_another_datacenter_are_ignored():
     assert catalog.names() == []
 
 
-async def test_a_server_that_expects_no_other_begins_no_cluster_beside_the_one_it_is_to_join(caplog):
+async def test_a_single_server_does_not_bootstrap_beside_the_cluster_that_it_should_join(caplog):
     async with world(expect=1) as cluster:
         first = await cluster.start_server("s1")
         await cluster.wait_for_leader()
@@ -493,7 +493,7 @@ async def test_a_server_that_expects_no_other_begins_no_cluster_beside_the_one_i
         assert second.cluster.leadership.leader_id == "id-s1"
 
 
-async def test_a_server_that_finds_nobody_to_join_begins_after_a_while_and_says_so(caplog, monkeypatch):
+async def test_a_server_that_finds_no_peer_bootstraps_after_a_delay_and_logs_it(caplog, monkeypatch):
     monkeypatch.setattr(bootstrap, "ALONE_S", 0.2)
     async with world(expect=1) as cluster:
         cluster.look_first = lambda: True

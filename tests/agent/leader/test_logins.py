@@ -70,7 +70,7 @@ async def test_a_login_gives_a_token_until_logout():
         await leader.logins.logout(LogoutCall(made.secret))
 
 
-async def test_a_bad_token_gives_nothing_and_the_reason():
+async def test_a_login_with_an_invalid_jwt_fails_with_the_reason():
     leader = Leader(JWTValidationPubKeys=[pem()])
     assert "Jwt is expired" in await leader.refusal(fresh(exp=NOW_S - 61))
     assert "Audiences in Jwt are not allowed" in await leader.refusal(fresh(aud="db"))
@@ -96,7 +96,7 @@ async def test_a_stored_method_with_an_unknown_key_denies_every_login():
     assert "unknown key 'BoundIsuer'" in await leader.refusal(fresh())
 
 
-async def test_an_issuer_is_asked_and_its_last_good_keys_go_on():
+async def test_an_issuers_keys_are_fetched_and_the_last_good_ones_stay_in_use():
     served = {"line": "302 Found", "body": jwks().encode(), "header": "Location: http://127.0.0.1:1/"}
 
     def answer(head):
@@ -111,7 +111,7 @@ async def test_an_issuer_is_asked_and_its_last_good_keys_go_on():
         await leader.login(fresh())
 
 
-async def test_keys_at_another_host_than_the_issuers_have_to_be_named():
+async def test_keys_on_another_host_than_the_issuers_must_be_configured():
     document = {"text": b""}
     async with listening(lambda head: answer_with("200 OK", document["text"])(head)) as address:
         leader = Leader(OIDCDiscoveryURL=f"http://{address}", BoundIssuer="")
@@ -145,7 +145,7 @@ def kubernetes(review, account=b'{"metadata": {}}'):
 @pytest.mark.parametrize(
     ("annotations", "name"), [({}, "orders"), ({"consul.hashicorp.com/service-name": "purchases"}, "purchases")]
 )
-async def test_a_service_account_is_who_kubernetes_says(annotations, name):
+async def test_kubernetes_determines_the_identity_of_a_service_account(annotations, name):
     user = {"username": "system:serviceaccount:shop:orders", "uid": "u"}
     account = json.dumps({"metadata": {"name": "orders", "annotations": annotations}}).encode()
     async with listening(kubernetes({"authenticated": True, "user": user}, account)) as address:
@@ -168,7 +168,7 @@ async def test_a_service_account_is_who_kubernetes_says(annotations, name):
         ({"authenticated": True, "user": {"username": "admin"}}, "admin is not a service account"),
     ],
 )
-async def test_who_is_no_service_account_gets_nothing(review, problem):
+async def test_a_login_that_is_not_a_service_account_is_denied(review, problem):
     async with listening(kubernetes(review)) as address:
         leader = Leader()
         config = {"Host": f"http://{address}", "ServiceAccountJWT": "reviewer"}

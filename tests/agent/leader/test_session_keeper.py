@@ -20,7 +20,7 @@ from tests.support.agents.clusters import Running, three_servers, until
 NEVER_NS = 60_000_000_000
 
 
-async def test_a_session_that_nobody_renews_ends_and_its_lock_is_free_after_the_delay():
+async def test_an_unrenewed_session_expires_and_its_lock_is_free_after_the_delay():
     async with three_servers() as cluster:
         leader = await cluster.wait_for_leader()
         lost = Session("lost", "host", ttl="100ms", lock_delay_ns=50_000_000)
@@ -36,7 +36,7 @@ async def test_a_session_that_nobody_renews_ends_and_its_lock_is_free_after_the_
         assert store.kv.rows["k"].lock_index == 2
 
 
-async def test_any_agent_renews_a_session_and_it_stays():
+async def test_a_session_can_be_renewed_at_any_agent():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         leader = await cluster.wait_for_leader()
@@ -49,7 +49,7 @@ async def test_any_agent_renews_a_session_and_it_stays():
         assert await follower.backend.renew_session("nobody") is None
 
 
-async def test_a_new_leader_keeps_out_whom_the_lock_delay_keeps_out():
+async def test_a_new_leader_enforces_lock_delays():
     async with three_servers() as cluster:
         leader = await cluster.wait_for_leader()
         lost = Session("lost", "host", lock_delay_ns=NEVER_NS)
@@ -70,7 +70,7 @@ async def test_a_new_leader_keeps_out_whom_the_lock_delay_keeps_out():
         await until(lambda: "soon" not in leader.cluster.store.sessions.rows)
 
 
-async def test_of_many_callers_at_once_one_has_the_lock():
+async def test_one_of_many_concurrent_callers_acquires_the_lock():
     async with three_servers() as cluster:
         leader = await cluster.wait_for_leader()
         await leader.write(Register(Node("host", "::1")))
@@ -130,7 +130,7 @@ async def test_a_lock_has_one_owner_at_a_time_while_leaders_change():
         assert entry.lock_index >= turns >= 60
 
 
-async def test_nobody_else_ends_a_lock_delay():
+async def test_only_the_leader_ends_a_lock_delay():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         await cluster.wait_for_leader()

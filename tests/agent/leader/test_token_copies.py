@@ -84,7 +84,7 @@ async def may_read(agent: Running, secret: str) -> bool:
         return False
 
 
-async def test_a_token_of_the_primary_counts_everywhere_until_it_is_revoked():
+async def test_a_token_of_the_primary_is_valid_everywhere_until_it_is_revoked():
     async with two_datacenters() as (primary, other):
         for agent in (primary, other):
             for datacenter in ("dc1", "dc2"):
@@ -100,7 +100,7 @@ async def test_a_token_of_the_primary_counts_everywhere_until_it_is_revoked():
                 await trio.sleep(0.01)
 
 
-async def test_a_new_token_counts_in_the_other_datacenter_at_once():
+async def test_a_new_token_is_valid_in_the_other_datacenter_immediately():
     async with two_datacenters() as (primary, other):
         for number in range(20):
             secret = f"33333333-0000-4000-8000-{number:012}"
@@ -114,7 +114,7 @@ async def test_a_new_token_counts_in_the_other_datacenter_at_once():
                 await trio.sleep(0.01)
 
 
-async def test_what_counts_everywhere_is_written_in_the_primary():
+async def test_global_objects_are_written_in_the_primary():
     async with two_datacenters() as (primary, other):
         admin = other.backend.on_behalf(ADMIN)
         new = AclPolicy("new", "new", rules=(Rule("key", "", is_prefix=True, level="write"),))
@@ -132,7 +132,7 @@ async def test_what_counts_everywhere_is_written_in_the_primary():
             await other.backend.on_behalf("").apply(AclSet(new))
 
 
-async def test_a_server_that_has_just_begun_to_lead_asks_the_primary_before_it_says_no(tmp_path):
+async def test_a_new_leader_checks_with_the_primary_before_it_denies_a_token(tmp_path):
     async with two_datacenters(tmp_path) as (primary, other), world(expect=1) as again:
         await other.kill()
         await primary.write(AclSet(AclToken("new", "33333333-0000-4000-8000-000000000000", grants=Grants(("app",)))))
@@ -161,7 +161,7 @@ async def test_a_local_token_counts_as_anonymous_in_another_datacenter():
             await other.backend.on_behalf(ADMIN).apply(AclSet(AclToken("x", "x", grants=Grants(("mine",)))))
 
 
-async def test_without_the_primary_all_goes_on_but_what_it_has_the_word_on():
+async def test_without_the_primary_everything_works_except_global_writes():
     async with two_datacenters() as (primary, other):
         await primary.kill()
         assert await may_write(other, APP, "dc2")
@@ -186,7 +186,7 @@ async def test_the_first_token_is_made_in_the_primary():
         assert (await primary.backend.ask(AclCopyCall())).datacenter == ""
 
 
-async def test_a_login_by_a_method_of_the_primary_counts_everywhere_if_the_method_says_so():
+async def test_a_login_in_the_primary_is_global_if_the_method_specifies_it():
     async with two_datacenters() as (primary, other):
         await other.write(AclSet(method("here", "global")))
         for name, locality in (("corp", "global"), ("near", "local")):
@@ -204,7 +204,7 @@ async def test_a_login_by_a_method_of_the_primary_counts_everywhere_if_the_metho
             await other.backend.ask(LoginCall("here", proof))
 
 
-async def test_two_that_take_each_other_for_the_primary_say_so():
+async def test_two_datacenters_that_name_each_other_as_primary_report_it():
     async with world(expect=1) as first, world(expect=1) as second:
         one = await first.start_server("s1", wan_port=0, primary="dc2")
         other = await second.start_server("s1", wan_port=0, datacenter="dc2", primary="dc1")

@@ -37,7 +37,7 @@ def clock() -> WallClock:
     return WallClock(1_000_000.0)
 
 
-async def test_a_cluster_begins_as_a_server_s_file_says_and_keeps_its_own_word(clock):
+async def test_acl_settings_are_bootstrapped_from_a_servers_file_and_then_kept(clock):
     backend = MemoryBackend()
     table = backend.fsm.store.acl
     await settled(backend, Acl(), clock)
@@ -60,7 +60,7 @@ async def test_a_cluster_begins_as_a_server_s_file_says_and_keeps_its_own_word(c
     assert len(backend.commands) == written
 
 
-async def test_the_initial_token_counts_as_the_first(clock, tmp_path):
+async def test_the_initial_management_token_counts_as_the_bootstrap(clock, tmp_path):
     backend = MemoryBackend()
     config = Acl(enabled=True, tokens=AclTokens(initial_management="root"))
     await settled(backend, config, clock)
@@ -70,7 +70,7 @@ async def test_the_initial_token_counts_as_the_first(clock, tmp_path):
         await keeper_of(backend, config, clock, tmp_path).make_first("")
 
 
-async def test_who_has_lost_his_token_gets_another_by_a_file_on_the_leader(clock, tmp_path):
+async def test_a_reset_file_on_the_leader_allows_another_bootstrap(clock, tmp_path):
     backend, reset = MemoryBackend(), tmp_path / "acl-bootstrap-reset"
     keeper = keeper_of(backend, ON, clock, tmp_path)
     with pytest.raises(AclDisabled):
@@ -91,7 +91,7 @@ async def test_who_has_lost_his_token_gets_another_by_a_file_on_the_leader(clock
         await keeper.make_first("")
 
 
-async def test_tokens_end_when_their_time_has_come_even_if_the_clock_is_set(autojump_clock, clock, nursery):
+async def test_tokens_expire_on_time_even_if_the_clock_is_stepped(autojump_clock, clock, nursery):
     backend = MemoryBackend()
     table = backend.fsm.store.acl
     nursery.start_soon(keeper_of(backend, ON, clock).run)
@@ -108,7 +108,7 @@ async def test_tokens_end_when_their_time_has_come_even_if_the_clock_is_set(auto
     assert table.token_of("later") is None
 
 
-async def test_a_token_lasts_from_when_the_leader_writes_it():
+async def test_a_tokens_ttl_starts_when_the_leader_writes_it():
     """Whatever the clock shows of the agent that was asked."""
     async with world(expect=1) as cluster:
         leader = await cluster.start_server("s1")

@@ -22,7 +22,7 @@ def record(level: int, text: str) -> logging.LogRecord:
     return made
 
 
-def test_log_lines():
+def test_log_lines_have_the_expected_format():
     assert TextFormatter().format(record(logging.WARNING, "x")) == "1970-01-12T13:46:40.250Z [WARN]  raft: x"
     assert json.loads(JsonFormatter().format(record(logging.INFO, 'say "x"\n'))) == {
         "@level": "info",
@@ -42,7 +42,7 @@ def test_lines_reach_standard_output_in_order(capfd):
     assert [line.rpartition("Z ")[2] for line in lines] == ["[INFO]  part: first 1", "second"]
 
 
-def test_a_reader_that_does_not_read_costs_lines_not_time(monkeypatch):
+def test_a_stalled_reader_drops_lines_and_never_blocks(monkeypatch):
     monkeypatch.setattr(logs, "FLUSH_S", 0.05)
     monkeypatch.setattr(logs, "LINES_MAX", 100)
     reader, writer = os.pipe()
@@ -57,7 +57,7 @@ def test_a_reader_that_does_not_read_costs_lines_not_time(monkeypatch):
     os.close(reader)
 
 
-def test_words_of_others_cannot_forge_lines_or_speak_to_a_terminal():
+def test_untrusted_text_cannot_forge_lines_or_control_a_terminal():
     line = TextFormatter().format(record(logging.INFO, "node a\n2026 [ERROR] forged \x1b[2J\x9b2J \x00 bücher"))
     assert line.endswith(r"raft: node a\x0a2026 [ERROR] forged \x1b[2J\x9b2J \x00 bücher")
 
@@ -76,7 +76,7 @@ def contents(folder) -> list[str]:
     return [path.read_text() for path in sorted(folder.glob("consul*"))]
 
 
-def test_a_log_file_is_rotated_by_size_and_by_age_and_only_its_own_archives_go(tmp_path):
+def test_a_log_file_is_rotated_by_size_and_age_and_only_its_own_archives_are_deleted(tmp_path):
     (tmp_path / "consul-audit.log").write_text("of somebody else")
     clock = Clock()
     settings = LogFile(path=f"{tmp_path}/", rotate_bytes=8, rotate_duration_s=60, files_max=2)
@@ -93,7 +93,7 @@ def test_a_log_file_is_rotated_by_size_and_by_age_and_only_its_own_archives_go(t
     assert contents(tmp_path) == ["of somebody else", "eight\n"]
 
 
-def test_a_log_file_that_was_moved_is_begun_anew_when_asked(tmp_path):
+def test_a_moved_log_file_is_reopened_on_request(tmp_path):
     path = tmp_path / "agent.log"
     with agent_log("INFO", as_json=False, unix_time_s=time.time, file=LogFile(path=str(path))) as log:
         logging.getLogger("mesh.part").info("before")
@@ -106,7 +106,7 @@ def test_a_log_file_that_was_moved_is_begun_anew_when_asked(tmp_path):
     assert (tmp_path / "moved").read_text().endswith("part: before\n")
 
 
-def test_a_log_file_that_cannot_be_written_is_said_once_and_tried_again(tmp_path, capfd):
+def test_an_unwritable_log_file_is_reported_once_and_retried(tmp_path, capfd):
     path = tmp_path / "later" / "agent.log"
     with agent_log("INFO", as_json=False, unix_time_s=time.time, file=LogFile(path=str(path))):
         with tapped_log(logging.ERROR, as_json=False) as errors:

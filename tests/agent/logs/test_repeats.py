@@ -30,7 +30,7 @@ async def test_kinds_beyond_the_limit_share_one_line(autojump_clock, caplog):
     assert len(caplog.records) == KINDS_MAX + 1
 
 
-async def test_what_the_logger_would_drop_is_not_counted(autojump_clock, caplog):
+async def test_messages_below_the_log_level_are_not_counted(autojump_clock, caplog):
     log = RepeatedLog(logging.getLogger("mesh.test"))
     with caplog.at_level(logging.WARNING, "mesh.test"):
         log.log("quiet", logging.INFO, "quiet")

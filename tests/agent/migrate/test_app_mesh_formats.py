@@ -205,7 +205,7 @@ def test_a_mesh_is_chosen_by_its_name_in_aws_too_and_an_unknown_name_is_an_error
     assert reported(converted(*documents, mesh="prd")) == [": -mesh prd matches nothing; the input has prod"]
 
 
-def test_the_command_prints_nothing_after_an_error_unless_asked_for_the_rest():
+def test_the_command_prints_nothing_after_an_error_unless_partial_output_is_requested():
     def migrate(*flags):
         return CliRunner().invoke(cli, ["migrate", "appmesh", "-", *flags], input=text_of(node("a"), provided("b")))
 

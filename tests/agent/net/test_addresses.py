@@ -17,12 +17,12 @@ from agent.net.addresses import join_address, split_address
         ("::1", ("::1", 8301)),
     ],
 )
-def test_addresses_are_split_as_consul_writes_them(text, expected):
+def test_addresses_are_parsed_in_consuls_format(text, expected):
     assert split_address(text, default_port=8301) == expected
 
 
 @pytest.mark.parametrize("text", ["", "host:", "host:0", "host:x", "host:٣", "host:65536", "[::1", "[::1]x", ":80"])
-def test_other_texts_are_no_addresses(text):
+def test_invalid_addresses_are_rejected(text):
     assert split_address(text, default_port=8301) is None
 
 
@@ -32,5 +32,5 @@ def test_without_a_default_port_an_address_needs_one(text):
 
 
 @given(host=st.sampled_from(["10.0.0.1", "web.example", "::1", "fe80::1%eth0"]), port=st.integers(1, 65535))
-def test_a_joined_address_splits_into_what_it_was_joined_from(host, port):
+def test_joining_and_splitting_an_address_round_trips(host, port):
     assert split_address(join_address((host, port))) == (host, port)

@@ -13,7 +13,7 @@ def connect(stack: ExitStack, listener: BatchListener) -> None:
     stack.enter_context(socket.create_connection(listener.socket.getsockname()))
 
 
-async def test_everyone_who_waits_is_accepted_before_others_work():
+async def test_all_pending_connections_are_accepted_before_other_tasks_run():
     turns = 0
 
     async def work():
@@ -39,7 +39,7 @@ async def test_everyone_who_waits_is_accepted_before_others_work():
                 nursery.cancel_scope.cancel()
 
 
-async def test_without_descriptors_it_says_so_and_goes_on_when_there_are_some():
+async def test_running_out_of_descriptors_is_logged_and_accepting_resumes():
     with ExitStack() as stack:
         async with BatchListener(socket.create_server(("127.0.0.1", 0))) as listener:
             connect(stack, listener)

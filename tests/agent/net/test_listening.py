@@ -8,13 +8,13 @@ from agent.net import listening
 from agent.net.listening import Listener, listeners, unheard
 
 
-def test_the_kernel_tells_who_listens_where() -> None:
+def test_listening_sockets_are_read_from_the_kernel() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert Listener("127.0.0.1", port, os.getuid()) in set(listeners(socket.AF_INET))
 
 
-def test_only_addresses_of_this_host_without_a_listener_are_unheard() -> None:
+def test_only_local_addresses_without_a_listener_are_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("0.0.0.0", 0)) as everywhere:
         heard = [("127.0.0.1", one.getsockname()[1]), ("127.0.0.2", everywhere.getsockname()[1])]
         silent = ("127.0.0.2", one.getsockname()[1])
@@ -22,7 +22,7 @@ def test_only_addresses_of_this_host_without_a_listener_are_unheard() -> None:
         assert unheard([*heard, silent, elsewhere]) == {silent}
 
 
-def test_nobody_is_called_silent_where_the_kernel_does_not_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_address_is_reported_when_the_kernel_lists_no_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(family: socket.AddressFamily) -> None:
         raise OSError(1, "Operation not permitted")
 

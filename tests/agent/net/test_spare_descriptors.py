@@ -36,7 +36,7 @@ def test_only_essential_calls_get_spares_and_each_leaves_those_that_are_kept():
         opened.enter_context(with_spares(socket.socket))
 
 
-def test_a_file_returns_its_spare_and_all_are_closed_at_the_end(tmp_path):
+def test_closing_a_file_returns_its_spare_descriptor_and_all_are_closed_at_exit(tmp_path):
     key = agents.new_key()
     pem, key_pem = agents.self_signed(key, "n", serial_number=1, now_s=1e9), agents.key_pem(key)
     with spares_held(2):

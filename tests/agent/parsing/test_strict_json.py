@@ -53,7 +53,7 @@ def test_decode_of_any_bytes_gives_a_value_or_one_error(data: bytes) -> None:
         b"[" * (JSON_DEPTH_MAX + 1) + b"]" * (JSON_DEPTH_MAX + 1), b"[" * 100_000, b'{"a":' * 100_000,
     ],
 )  # fmt: skip
-def test_decode_refuses_what_is_not_plain_json(data: bytes) -> None:
+def test_decode_rejects_nonstandard_json(data: bytes) -> None:
     with pytest.raises(MalformedJson):
         decode(data)
 
@@ -89,13 +89,13 @@ def test_json_is_read_in_every_encoding_that_programs_save_it_in(encoding: str) 
         ('{"a": 1} {"b": 2}', "more than one value: { follows the first at line 1 column 10"),
     ],
 )  # fmt: skip
-def test_what_is_no_json_is_told_by_its_cause(text: str, fault: str) -> None:
+def test_invalid_json_is_reported_with_its_cause(text: str, fault: str) -> None:
     with pytest.raises(MalformedJson) as caught:
         decode(text.encode())
     assert str(caught.value) == fault
 
 
-def test_bytes_that_are_no_text_are_told_with_their_line() -> None:
+def test_invalid_utf8_is_reported_with_its_line() -> None:
     with pytest.raises(MalformedJson, match=r"invalid UTF-8 at line 2 \(byte 0xe4\); save it as UTF-8"):
         decode('{\n"ä": 1}'.encode("latin-1"))
 
@@ -120,13 +120,13 @@ def test_durations_parse_as_in_go(text: str, nanoseconds: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "3", "-", "s", ".", "-.", ".s", "+.s", "1d", "5 s", "1s ", "1e3s", "9999999999h", "1" * 70 + "s"]
 )
-def test_malformed_durations_are_refused(text: str) -> None:
+def test_malformed_durations_are_rejected(text: str) -> None:
     with pytest.raises(MalformedJson):
         parse_duration_ns(text)
 
 
 @pytest.mark.parametrize("value", [True, 1.5, [], {}, None, math.nan, math.inf, 2**63])
-def test_durations_are_text_or_whole_nanoseconds(value: object) -> None:
+def test_durations_are_strings_or_whole_nanoseconds(value: object) -> None:
     with pytest.raises(MalformedJson):
         parse_duration_s(value)
 
@@ -152,7 +152,7 @@ def test_a_formatted_duration_parses_back(microseconds: int) -> None:
     [("ServiceID", "service_id"), ("DeregisterCriticalServiceAfter", "deregister_critical_service_after"),
      ("TLSServerName", "tls_server_name"), ("TTL", "ttl"), ("EnableTagOverride", "enable_tag_override")],
 )  # fmt: skip
-def test_snake_case_spelling(name: str, snake: str) -> None:
+def test_names_convert_to_snake_case(name: str, snake: str) -> None:
     assert snake_case(name) == snake
 
 
@@ -161,12 +161,12 @@ def test_fields_match_any_case_and_snake_case(spelling: str) -> None:
     assert Fields({spelling: "a"}, ("ServiceID",)).text("ServiceID") == "a"
 
 
-def test_snake_case_is_refused_where_only_go_names_count() -> None:
+def test_snake_case_is_rejected_where_only_go_names_count() -> None:
     with pytest.raises(MalformedJson, match='json: unknown field "service_id"'):
         Fields({"service_id": "a"}, ("ServiceID",), snake=False)
 
 
-def test_two_spellings_of_one_field_are_refused() -> None:
+def test_two_spellings_of_one_field_are_rejected() -> None:
     with pytest.raises(MalformedJson, match="given twice"):
         Fields({"Token": "a", "token": "b"}, ("Token",))
 

@@ -30,7 +30,7 @@ async def response_to(port: int, request: bytes, *, over_tls: bool) -> bytes:
             return b""
 
 
-async def test_a_peering_from_its_token_to_its_deletion():
+async def test_a_peering_works_from_its_token_to_its_deletion():
     async with world(expect=1) as one, world(expect=1) as other:
         east, west = await start_cluster(one, "east"), await start_cluster(other, "west")
         assert east.cluster.peering.port.number == 0

@@ -175,7 +175,7 @@ async def test_acknowledged_writes_survive_a_kill_of_all_servers(clock: MockCloc
     assert cluster.histories[leader].data == written
 
 
-async def test_who_ends_with_the_driver_may_still_ask_for_its_status(clock: MockClock, cluster: Cluster) -> None:
+async def test_the_status_is_available_while_the_driver_shuts_down(clock: MockClock, cluster: Cluster) -> None:
     driver = cluster.drivers[await cluster.leader()]
     await cluster.kill(await cluster.leader())
     assert driver.status.voters.keys() == {"a", "b", "c"}
@@ -210,7 +210,7 @@ async def test_proposal_on_a_leader_without_quorum_ends_as_unknown(clock: MockCl
     await cluster.wait_until(lambda: cluster.histories[leader].data == [b"by the others"])
 
 
-async def test_wait_for_followers_that_answer_but_never_store_has_an_end(
+async def test_waiting_for_followers_that_respond_but_never_store_times_out(
     clock: MockClock, nursery: trio.Nursery
 ) -> None:
     cluster = Cluster(nursery, lambda _: MemoryRaftStore())
@@ -225,7 +225,7 @@ async def test_wait_for_followers_that_answer_but_never_store_has_an_end(
     assert await cluster.propose(b"y") == 2, "the first was committed in the end"
 
 
-async def test_oversized_entry_is_refused(clock: MockClock, cluster: Cluster) -> None:
+async def test_oversized_entry_is_rejected(clock: MockClock, cluster: Cluster) -> None:
     with pytest.raises(LimitExceeded):
         await cluster.drivers[await cluster.leader()].propose(b"x" * (CONFIG.entry_bytes_max + 1))
 
@@ -255,7 +255,7 @@ async def test_reads_are_confirmed_by_a_quorum_and_see_earlier_writes(clock: Moc
         assert caught.value.leader_id == leader
 
 
-async def test_read_that_no_quorum_confirms_ends_in_the_time_it_was_given(clock: MockClock, cluster: Cluster) -> None:
+async def test_an_unconfirmed_read_ends_at_its_timeout(clock: MockClock, cluster: Cluster) -> None:
     leader = await cluster.leader()
     await cluster.propose(b"x")
     cluster.cut_off.add(leader)
@@ -265,7 +265,7 @@ async def test_read_that_no_quorum_confirms_ends_in_the_time_it_was_given(clock:
     assert 0.1 <= trio.current_time() - started <= 0.1 + 2 * CONFIG.heartbeat_interval_s
 
 
-async def test_leadership_is_handed_over_at_once(clock: MockClock, cluster: Cluster) -> None:
+async def test_leadership_is_transferred_immediately(clock: MockClock, cluster: Cluster) -> None:
     await cluster.propose(b"x")
     old = await cluster.leader()
     started = trio.current_time()
@@ -278,7 +278,9 @@ async def test_leadership_is_handed_over_at_once(clock: MockClock, cluster: Clus
     assert (new, True) in [(node_id, changed.is_leader) for node_id, changed in cluster.events]
 
 
-async def test_single_server_leads_at_once_and_cannot_hand_over(clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_a_single_server_leads_immediately_and_cannot_transfer_leadership(
+    clock: MockClock, nursery: trio.Nursery
+) -> None:
     cluster = Cluster(nursery, lambda _: MemoryRaftStore(), RaftConfig.dev())
     driver = await cluster.start("a")
     started = trio.current_time()
@@ -329,7 +331,7 @@ SMALL = RaftConfig(
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "memory"])
-async def test_follower_that_was_away_catches_up_by_snapshot(
+async def test_a_follower_that_was_down_catches_up_by_snapshot(
     clock: MockClock, nursery: trio.Nursery, sqlite_stores: Callable[[str], RaftStore], kind: str
 ) -> None:
     cluster = Cluster(nursery, sqlite_stores if kind == "sqlite" else lambda _: MemoryRaftStore(), SMALL)
@@ -366,7 +368,7 @@ async def test_restart_restores_the_snapshot_and_replays_the_rest(
 # -- faults
 
 
-async def test_damaged_log_entry_refuses_to_start_and_is_named(
+async def test_a_damaged_log_entry_prevents_the_start_and_is_named(
     tmp_path: Path, nursery: trio.Nursery, sqlite_stores
 ) -> None:
     cluster = Cluster(nursery, sqlite_stores)
@@ -428,7 +430,7 @@ async def test_exception_from_apply_stops_the_server(clock: MockClock) -> None:
             await trio.sleep(1.0)
 
 
-async def test_malformed_message_is_refused_and_changes_nothing(clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_malformed_message_is_rejected_and_changes_nothing(clock: MockClock, nursery: trio.Nursery) -> None:
     driver = _driver(MemoryRaftStore(), History())
     driver.receive_message("b", b"before it runs, messages are dropped")
     await nursery.start(driver.run)

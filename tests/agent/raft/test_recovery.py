@@ -50,7 +50,7 @@ def former_member(folder: Path) -> SqliteRaftStore:
 @pytest.mark.parametrize(
     "peers", [["10.0.0.1:8300"], [{"id": "a", "address": "10.0.0.1:8300"}]], ids=["addresses", "ids"]
 )
-def test_the_servers_named_are_the_whole_cluster_and_the_log_stays_as_it_was(tmp_path: Path, peers, caplog) -> None:
+def test_the_listed_servers_become_the_cluster_and_the_log_is_unchanged(tmp_path: Path, peers, caplog) -> None:
     store = former_member(tmp_path)
     before = store.load()
     (tmp_path / "peers.json").write_text(json.dumps(peers))
@@ -86,7 +86,7 @@ def test_the_servers_named_are_the_whole_cluster_and_the_log_stays_as_it_was(tmp
         ("{", "should look like"),
     ],
 )
-def test_a_peers_file_that_makes_no_sense_here_changes_nothing(tmp_path: Path, content: str, reason: str) -> None:
+def test_an_invalid_peers_file_changes_nothing(tmp_path: Path, content: str, reason: str) -> None:
     store = former_member(tmp_path)
     before = store.load()
     (tmp_path / "peers.json").write_text(content)
@@ -105,7 +105,7 @@ def test_an_empty_server_has_nothing_to_recover(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_folder_of_another_datacenter_or_a_newer_version_is_refused_with_both_names(tmp_path: Path) -> None:
+def test_a_folder_of_another_datacenter_or_a_newer_version_is_rejected_with_both_names(tmp_path: Path) -> None:
     require_own_folder(tmp_path, "dc1")
     require_own_folder(tmp_path, "dc1")
     with pytest.raises(ConfigError, match="datacenter dc1, and this agent is configured for dc2"):
@@ -115,7 +115,7 @@ def test_a_folder_of_another_datacenter_or_a_newer_version_is_refused_with_both_
         require_own_folder(tmp_path, "dc1")
 
 
-async def test_a_server_with_the_log_of_another_cluster_is_not_taken_in(tmp_path: Path, caplog) -> None:
+async def test_a_server_with_the_log_of_another_cluster_cannot_join(tmp_path: Path, caplog) -> None:
     async with world() as cluster:
         for name in ("old1", "old2", "old3"):
             (tmp_path / name).mkdir()
@@ -154,7 +154,7 @@ async def test_the_last_of_three_servers_goes_on_alone_and_others_join_it(tmp_pa
         await until(lambda: set(alone.cluster.raft.status.voters) == {"id-s2", "id-s4"})
 
 
-async def test_of_several_survivors_the_one_that_holds_most_leads(tmp_path: Path) -> None:
+async def test_the_survivor_with_the_longest_log_leads(tmp_path: Path) -> None:
     names = ("s1", "s2", "s3", "s4", "s5")
     async with world(expect=5) as cluster:
         for name in names:
@@ -190,7 +190,7 @@ async def test_of_several_survivors_the_one_that_holds_most_leads(tmp_path: Path
         assert set(leader.cluster.raft.status.voters) == set(left)
 
 
-def test_a_vote_that_was_withheld_after_a_lost_disk_is_given_back_by_who_names_the_voters(tmp_path: Path) -> None:
+def test_recovery_restores_a_vote_that_was_withheld_after_a_lost_disk(tmp_path: Path) -> None:
     with closing(former_member(tmp_path)) as store:
         store.write(Write(HardState(2, WITHHELD), (), ()))
         (tmp_path / "peers.json").write_text('["10.0.0.1:8300"]')

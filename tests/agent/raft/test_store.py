@@ -67,7 +67,7 @@ def sql(folder: Path, statement: str, *values: object) -> None:
     db.close()
 
 
-def test_entries_term_and_vote_come_back(tmp_path: Path) -> None:
+def test_entries_term_and_vote_are_persisted(tmp_path: Path) -> None:
     store = filled(tmp_path / "raft")
     store.write(write(term=5, vote=None))
     store.write(write(entry(21, 5, encode_configuration(CONFIGURATION))))
@@ -115,14 +115,14 @@ def test_batches_of_any_size_come_back_whole(sizes: list[int], tmp_path_factory:
 
 @pytest.mark.parametrize("index", [1, 7, 20])
 @pytest.mark.parametrize("change", ["data = x'00'", "term = 2", "kind = 1", "crc = crc + 1", "data = 'text'"])
-def test_damaged_entry_is_refused_by_its_index(tmp_path: Path, index: int, change: str) -> None:
+def test_damaged_entry_is_rejected_by_its_index(tmp_path: Path, index: int, change: str) -> None:
     filled(tmp_path).close()
     sql(tmp_path, f"UPDATE entry SET {change} WHERE id = ?", index)
     with pytest.raises(StorageFailed, match=rf"log entry {index} is damaged.*join again"):
         SqliteRaftStore(tmp_path).load()
 
 
-def test_missing_entry_in_the_middle_is_refused_by_its_index(tmp_path: Path) -> None:
+def test_missing_entry_in_the_middle_is_rejected_by_its_index(tmp_path: Path) -> None:
     filled(tmp_path).close()
     sql(tmp_path, "DELETE FROM entry WHERE id = 9")
     with pytest.raises(StorageFailed, match="log entry 9 is missing"):
@@ -130,14 +130,14 @@ def test_missing_entry_in_the_middle_is_refused_by_its_index(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("change", ["term = 2", "vote = 'b'", "vote = NULL"])
-def test_damaged_vote_is_refused(tmp_path: Path, change: str) -> None:
+def test_damaged_vote_is_rejected(tmp_path: Path, change: str) -> None:
     filled(tmp_path).close()
     sql(tmp_path, f"UPDATE hard_state SET {change}")
     with pytest.raises(StorageFailed, match="term and vote are damaged"):
         SqliteRaftStore(tmp_path).load()
 
 
-def test_lost_vote_is_refused(tmp_path: Path) -> None:
+def test_lost_vote_is_rejected(tmp_path: Path) -> None:
     filled(tmp_path).close()
     sql(tmp_path, "DELETE FROM hard_state")
     with pytest.raises(StorageFailed, match="term and vote are missing"):
@@ -151,7 +151,7 @@ def test_lost_tail_of_acknowledged_entries_is_noticed(tmp_path: Path) -> None:
         SqliteRaftStore(tmp_path).load()
 
 
-def test_lost_tail_is_noticed_though_a_power_loss_had_taken_the_mark_before(tmp_path: Path) -> None:
+def test_a_lost_tail_is_noticed_although_a_power_loss_removed_the_marker_earlier(tmp_path: Path) -> None:
     filled(tmp_path).close()
     (tmp_path / "acknowledged").unlink()  # it is not synced at every write
     store = SqliteRaftStore(tmp_path)
@@ -205,7 +205,7 @@ def journal_after_kill(folder: Path) -> tuple[bytes, int]:
     return path.read_bytes(), path.stat().st_size
 
 
-def test_what_was_acknowledged_survives_a_kill_and_a_damaged_journal_is_never_silently_shorter(tmp_path: Path) -> None:
+def test_acknowledged_entries_survive_a_kill_and_a_damaged_journal_is_never_silently_truncated(tmp_path: Path) -> None:
     original = tmp_path / "original"
     wal, size = journal_after_kill(original)
     store = SqliteRaftStore(shutil.copytree(original, tmp_path / "intact"))
@@ -227,7 +227,7 @@ def test_what_was_acknowledged_survives_a_kill_and_a_damaged_journal_is_never_si
     assert refused > 10
 
 
-def test_stop_in_the_middle_of_a_write_leaves_all_of_it_or_nothing(tmp_path: Path) -> None:
+def test_a_crash_during_a_write_leaves_all_of_it_or_nothing(tmp_path: Path) -> None:
     """The journal cut at many lengths of its last write: a new term, a vote, and entries that replace others."""
     live, before = tmp_path / "live", tmp_path / "before"
     store = filled(live, 5)
@@ -249,7 +249,7 @@ def test_stop_in_the_middle_of_a_write_leaves_all_of_it_or_nothing(tmp_path: Pat
     assert found[-1] == (HardState(2, "b"), [1, 1, 1, 2, 2, 2])
 
 
-def test_second_process_on_the_same_folder_is_refused(tmp_path: Path) -> None:
+def test_second_process_on_the_same_folder_is_rejected(tmp_path: Path) -> None:
     store = filled(tmp_path)
     with pytest.raises(StorageFailed, match="locked"):
         SqliteRaftStore(tmp_path)
@@ -265,7 +265,7 @@ def test_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 # -- failing writes
 
 
-def test_failed_write_stops_the_store_for_good(tmp_path: Path) -> None:
+def test_a_failed_write_stops_the_store_permanently(tmp_path: Path) -> None:
     """The kernel refuses to grow the file (RLIMIT_FSIZE); nothing is tried again after that, limit or no limit."""
     store = filled(tmp_path)
     size = (tmp_path / "raft.db-wal").stat().st_size
@@ -283,7 +283,7 @@ def test_failed_write_stops_the_store_for_good(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", ["raft.db", "raft.db-wal"])
-def test_what_is_written_into_deleted_files_is_not_acknowledged(tmp_path: Path, lost: str) -> None:
+def test_writes_to_deleted_files_are_not_acknowledged(tmp_path: Path, lost: str) -> None:
     store = filled(tmp_path)
     (tmp_path / lost).unlink()
     with pytest.raises(StorageFailed, match=r"raft.db: .*deleted or moved while this server was running"):
@@ -337,7 +337,7 @@ def make(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], Raft
     return make_store
 
 
-def test_snapshot_gives_its_chunks_back_and_travels_in_pieces(make: Callable[[str], RaftStore]) -> None:
+def test_a_snapshot_is_read_and_transferred_in_chunks(make: Callable[[str], RaftStore]) -> None:
     source, target = make("source"), make("target")
     meta = SnapshotMeta(40, 3, CONFIGURATION)
     source.write(write(*(entry(i) for i in range(1, 41)), term=3))
@@ -415,7 +415,7 @@ def _state_crc_of(term: int) -> int:
     return _state_crc(term, None)
 
 
-def test_compaction_keeps_two_snapshots_and_the_one_under_way(make: Callable[[str], RaftStore]) -> None:
+def test_compaction_keeps_two_snapshots_and_the_one_in_transfer(make: Callable[[str], RaftStore]) -> None:
     store = make("store")
     for index in (10, 20, 30, 40):
         store.write(write(*(entry(i) for i in range(index - 9, index + 1)), term=1))
@@ -439,7 +439,7 @@ def test_compacted_log_starts_again_after_its_snapshot(tmp_path: Path) -> None:
     assert [e.index for e in state.entries] == list(range(15, 21))
 
 
-def test_long_log_is_compacted_in_parts_between_which_it_is_written(tmp_path: Path) -> None:
+def test_a_long_log_is_compacted_in_parts_with_writes_in_between(tmp_path: Path) -> None:
     store = filled(tmp_path, 2500)
     store.save_snapshot(SnapshotMeta(2500, 1, CONFIGURATION), [b"state"])
     compaction, last = Compaction(2400, None), 2500
@@ -452,7 +452,7 @@ def test_long_log_is_compacted_in_parts_between_which_it_is_written(tmp_path: Pa
     assert [e.index for e in state.entries] == list(range(2400, last + 1))
 
 
-def test_compacted_log_without_its_snapshot_is_refused(tmp_path: Path) -> None:
+def test_compacted_log_without_its_snapshot_is_rejected(tmp_path: Path) -> None:
     store = filled(tmp_path)
     store.save_snapshot(SnapshotMeta(18, 1, CONFIGURATION), [b"state"])
     store.compact(Compaction(15, None))
@@ -464,7 +464,7 @@ def test_compacted_log_without_its_snapshot_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 10, 40, 200, -1])
-def test_damaged_snapshot_file_is_refused_by_its_name(tmp_path: Path, at: int) -> None:
+def test_damaged_snapshot_file_is_rejected_by_its_name(tmp_path: Path, at: int) -> None:
     store = filled(tmp_path)
     store.save_snapshot(SnapshotMeta(18, 1, CONFIGURATION), [b"s" * 300])
     store.close()

@@ -14,7 +14,7 @@ from tests.agent.rpc.tls_contexts import tls_contexts
 from tests.support.host.deadlines import DEADLINE_S
 
 
-async def test_who_asks_a_server_learns_what_time_it_is_there():
+async def test_a_response_carries_the_servers_time():
     heard: list[tuple[Address, float]] = []
     service = Service()
     server = RpcServer(service.handle, receive_raft=service.receive_raft, unix_time_s=lambda: 1234.5)
@@ -28,7 +28,7 @@ async def test_who_asks_a_server_learns_what_time_it_is_there():
         nursery.cancel_scope.cancel()
 
 
-async def test_calls_share_a_connection_and_answers_come_in_any_order():
+async def test_calls_share_a_connection_and_responses_come_in_any_order():
     async with running() as (service, server, pool, address):
         answers = {}
 
@@ -45,7 +45,7 @@ async def test_calls_share_a_connection_and_answers_come_in_any_order():
         assert server.counters["connections_accepted"] == 1
 
 
-async def test_a_large_answer_arrives_whole():
+async def test_a_large_response_arrives_whole():
     async with running() as (_, _, pool, address):
         assert len(await pool.call(address, b"big 20000000", timeout_s=DEADLINE_S)) == 20_000_000
 
@@ -65,7 +65,7 @@ async def test_errors_cross_the_wire_as_their_class():
         assert server.connection_count == 1
 
 
-async def test_a_server_that_does_not_know_what_it_is_asked_is_named_as_the_one_to_upgrade():
+async def test_an_unknown_call_names_the_server_to_upgrade():
     async with running() as (_service, _server, pool, address):
         with pytest.raises(
             MeshError, match=rf"server at 127.0.0.1:{address[1]} runs an older version.*upgrade it"
@@ -74,7 +74,7 @@ async def test_a_server_that_does_not_know_what_it_is_asked_is_named_as_the_one_
         assert type(error.value) is MeshError  # as which callers that can do without an answer know it
 
 
-async def test_calls_and_raft_messages_run_over_tls_and_nothing_runs_without(nursery):
+async def test_calls_and_raft_messages_require_tls(nursery):
     server_context, client_context = tls_contexts()
     service = Service()
     server = RpcServer(service.handle, receive_raft=service.receive_raft, context=server_context)

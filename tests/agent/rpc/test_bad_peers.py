@@ -74,7 +74,7 @@ async def until_closed(stream: trio.SocketStream) -> None:
         pass
 
 
-async def test_a_client_that_reads_nothing_is_closed_and_its_answers_freed(autojump_clock):
+async def test_a_client_that_reads_nothing_is_closed_and_its_responses_freed(autojump_clock):
     async with running() as (_, server, _, address):
         stream = await trio.open_tcp_stream(*address)
         await stream.send_all(preface(Purpose.CALLS))

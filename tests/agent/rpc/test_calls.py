@@ -78,13 +78,13 @@ SENT = [
 
 
 @pytest.mark.parametrize(("call", "fields"), SENT, ids=lambda value: type(value).__name__)
-def test_calls_keep_their_form(call, fields):
+def test_the_wire_format_of_calls_is_stable(call, fields):
     data = msgspec.msgpack.encode(fields)
     assert CALLS.encode(call) == data
     assert CALLS.decode(data) == call
 
 
-def test_only_what_changes_something_is_done_once():
+def test_only_calls_with_side_effects_are_at_most_once():
     write, poll = ApplyCall(KvDelete("k")), EdgesPollCall("n")
     assert is_done_once(CALLS.encode(write))
     assert is_done_once(CALLS.encode(ElsewhereCall("dc2", CALLS.encode(write))))
@@ -93,7 +93,7 @@ def test_only_what_changes_something_is_done_once():
     assert not is_done_once(b"of a later version")
 
 
-def test_answers_are_typed_by_their_call():
+def test_responses_are_typed_by_their_call():
     call = ApplyCall(KvDelete("k"))
     assert decode_result(call, encode_result(call, Applied(3))) == Applied(3)
     for data in (b"", msgspec.msgpack.encode(None)):  # servers say nothing in either way

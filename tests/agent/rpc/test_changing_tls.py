@@ -59,7 +59,7 @@ async def changing(nursery):
     return made
 
 
-async def test_no_call_is_lost_with_a_connection_that_gives_way(changing, nursery):
+async def test_no_call_is_lost_when_a_connection_is_replaced(changing, nursery):
     pool = RpcPool(random.Random(1), tls=changing.by_tls)
     await nursery.start(pool.run)
     answers: list[bytes] = []
@@ -77,7 +77,7 @@ async def test_no_call_is_lost_with_a_connection_that_gives_way(changing, nurser
     assert len(set(answers)) == 200
 
 
-async def test_a_raft_connection_follows_what_changed_while_it_was_made(changing, nursery):
+async def test_a_raft_connection_follows_tls_changes_made_during_its_handshake(changing, nursery):
     transport = RaftTransport("s2", lambda _: changing.address, random.Random(1), tls=changing.by_tls)
     await nursery.start(transport.run)
     transport.send("s1", b"0")

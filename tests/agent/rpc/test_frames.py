@@ -34,7 +34,7 @@ def test_decoder_and_codec_survive_any_bytes(data: bytes):
         pass
 
 
-def test_decoder_refuses_a_length_before_its_bytes_arrive():
+def test_decoder_rejects_a_length_before_its_bytes_arrive():
     decoder = FrameDecoder(100)
     decoder.feed(struct.pack(">I", 2**32 - 1))
     with pytest.raises(ProtocolError, match="4294967295"):

@@ -7,7 +7,7 @@ from mesh.model.agent_tls import AgentTrust
 ADDRESS = ("10.0.0.1", 8300)
 
 
-def test_whoever_has_shown_a_certificate_is_never_again_believed_without_one():
+def test_a_peer_that_has_used_a_certificate_is_never_again_trusted_without_one():
     root, key = agents.create_authority(agents.new_key(), serial_number=1, now_s=0), agents.new_key()
     request = agents.load_request(agents.request(key, "s1"))
     chain = agents.sign(root, request, "server", node="s1", datacenter="dc1", cluster_id="c", serial_number=2, now_s=0)

@@ -41,7 +41,7 @@ async def test_raft_messages_arrive_in_order_and_again_after_the_peer_restarts(n
     transport.send("nobody", b"x")  # no address: dropped
 
 
-async def test_raft_messages_follow_a_peer_whose_address_has_gone_to_another(nursery):
+async def test_raft_messages_follow_a_peer_whose_address_was_reused(nursery):
     other, peer = Service(), Service()
     addresses = []
     for node_id, service in (("s3", other), ("s2", peer)):

@@ -41,7 +41,7 @@ async def test_a_client_that_vanishes_frees_its_calls():
         await until(lambda: service.waiting == 0 and server.connection_count == 0)
 
 
-async def test_a_refused_connection_is_unreachable_and_tried_again_later(nursery):
+async def test_a_refused_connection_is_unreachable_and_retried_later(nursery):
     listeners, address = await listen()
     await listeners[0].aclose()
     pool = RpcPool(random.Random(1))
@@ -62,7 +62,7 @@ async def test_a_refused_connection_is_unreachable_and_tried_again_later(nursery
                 await trio.sleep(0.02)
 
 
-async def test_a_connection_broken_before_the_answer_is_an_unknown_outcome(nursery):
+async def test_a_connection_broken_before_the_response_is_an_unknown_outcome(nursery):
     listeners, address = await listen()
 
     async def hang_up(stream: trio.SocketStream) -> None:
@@ -78,7 +78,7 @@ async def test_a_connection_broken_before_the_answer_is_an_unknown_outcome(nurse
         await pool.call(address, b"echo x", timeout_s=5)
 
 
-async def test_what_is_asked_of_a_process_that_has_just_died_was_not_heard(nursery):
+async def test_a_call_to_a_process_that_has_just_died_counts_as_not_sent(nursery):
     """Callers may ask elsewhere then, also when this agent had no time yet to notice the death."""
     (listener,), address = await listen()
     pool = RpcPool(random.Random(1))
@@ -102,7 +102,7 @@ async def test_what_is_asked_of_a_process_that_has_just_died_was_not_heard(nurse
     await listener.aclose()
 
 
-async def test_a_dropped_connection_ends_its_calls_and_the_next_call_connects_anew():
+async def test_a_dropped_connection_ends_its_calls_and_the_next_call_connects_again():
     async with running() as (service, server, pool, address):
         outcomes = []
 
@@ -121,7 +121,7 @@ async def test_a_dropped_connection_ends_its_calls_and_the_next_call_connects_an
         assert server.counters["connections_accepted"] == 2
 
 
-async def test_a_draining_server_finishes_what_it_began_and_sends_the_rest_elsewhere():
+async def test_a_draining_server_finishes_started_calls_and_redirects_the_rest():
     async with running() as (service, server, pool, address):
         outcomes = []
 
@@ -139,7 +139,7 @@ async def test_a_draining_server_finishes_what_it_began_and_sends_the_rest_elsew
         assert outcomes == [b"released"]
 
 
-async def test_what_outlasts_the_drain_is_an_unknown_outcome():
+async def test_a_call_that_outlasts_the_drain_is_an_unknown_outcome():
     async with running() as (service, server, pool, address):
         async with trio.open_nursery() as nursery:
 
@@ -153,7 +153,7 @@ async def test_what_outlasts_the_drain_is_an_unknown_outcome():
         assert service.waiting == 0
 
 
-async def test_what_is_done_once_has_longer_to_end_than_what_is_asked_again_elsewhere():
+async def test_at_most_once_calls_get_a_longer_drain_than_retryable_ones():
     async with running() as (service, server, pool, address), trio.open_nursery() as nursery:
 
         async def query() -> None:
@@ -170,7 +170,7 @@ async def test_what_is_done_once_has_longer_to_end_than_what_is_asked_again_else
         await server.drain(0.05, once_s=60, is_once=b"write".__eq__)
 
 
-async def test_a_half_open_server_is_given_up(autojump_clock, nursery):
+async def test_a_half_open_connection_times_out(autojump_clock, nursery):
     listeners, address = await listen()
 
     async def swallow(stream: trio.SocketStream) -> None:
@@ -187,7 +187,7 @@ async def test_a_half_open_server_is_given_up(autojump_clock, nursery):
     assert trio.current_time() - started < rpc_pool.SILENCE_MAX_S + 2 * rpc_pool.PING_INTERVAL_S
 
 
-async def test_a_server_that_is_away_is_not_dialled_again_at_once():
+async def test_an_unreachable_server_is_not_redialed_immediately():
     pool = RpcPool(random.Random(1))
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))  # nobody else's, and nobody listens

@@ -25,7 +25,7 @@ def wan_statuses(agent):
     return {member.name: member.status for member in agent.cluster.wan.gossip.members()}
 
 
-async def test_joining_one_server_of_another_datacenter_brings_all_of_it_along():
+async def test_joining_one_server_of_another_datacenter_discovers_all_its_servers():
     async with world(expect=2) as here, world(expect=1) as there:
         for name in ("s1", "s2"):
             await here.start_server(name, wan_port=0)
@@ -44,7 +44,7 @@ async def test_joining_one_server_of_another_datacenter_brings_all_of_it_along()
         await until(lambda: wan_statuses(first)["s1.dc2"] == "left")
 
 
-async def test_a_write_that_an_older_version_elsewhere_would_lose_part_of_is_refused(monkeypatch):
+async def test_a_write_that_an_older_remote_datacenter_would_partly_lose_is_rejected(monkeypatch):
     async with world(expect=1) as here, world(expect=1) as there:
         server = await here.start_server("s1", wan_port=0)
         monkeypatch.setattr(membership, "LEVEL", 0)
@@ -59,7 +59,7 @@ async def test_a_write_that_an_older_version_elsewhere_would_lose_part_of_is_ref
             await elsewhere.apply(FormatsBegin(1))
 
 
-async def test_a_lan_pool_and_a_wan_pool_do_not_become_one():
+async def test_a_lan_pool_and_a_wan_pool_do_not_merge():
     async with world(expect=2) as here:
         for name in ("s1", "s2"):
             await here.start_server(name, wan_port=0)
@@ -74,7 +74,7 @@ async def test_a_lan_pool_and_a_wan_pool_do_not_become_one():
             assert {member.name for member in cluster.wan.gossip.members()} == {"s1.dc1", "s2.dc1"}
 
 
-async def test_calls_of_another_datacenter_are_judged_and_go_no_further():
+async def test_calls_from_another_datacenter_are_authorized_and_not_forwarded_again():
     async with world(expect=1) as here:
         server = await here.start_server("a", wan_port=0)
 
@@ -116,7 +116,7 @@ async def another_datacenter(*behaviours):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_server_that_cannot_be_reached_makes_room_for_the_next_of_its_datacenter():
+async def test_an_unreachable_server_fails_over_to_the_next_of_its_datacenter():
     async with another_datacenter("fine", "fine", "fine") as (backend, _, (first, second, third)):
         first.scope.cancel()
         second.behaviour = "die"
@@ -132,7 +132,7 @@ async def test_a_write_that_another_datacenter_may_have_made_is_not_sent_again()
         assert sum(len(server.calls) for server in servers) == 1
 
 
-async def test_a_datacenter_whose_servers_failed_or_were_forgotten_is_an_error_at_once():
+async def test_a_datacenter_without_live_servers_is_an_immediate_error():
     async with another_datacenter("fine") as (backend, remote, (server,)):
         remote.handle_event(MemberFailed(member("s0.dc2", server.port, "failed", dc="dc2")))
         with pytest.raises(DatacenterAway):
@@ -143,7 +143,7 @@ async def test_a_datacenter_whose_servers_failed_or_were_forgotten_is_an_error_a
         assert server.calls == []
 
 
-async def test_the_lan_pools_of_two_datacenters_do_not_become_one():
+async def test_the_lan_pools_of_two_datacenters_do_not_merge():
     async with world(expect=1) as here, world(expect=1) as there:
         ours = await here.start_server("a")
         theirs = await there.start_server("b", datacenter="dc2")
@@ -153,7 +153,7 @@ async def test_the_lan_pools_of_two_datacenters_do_not_become_one():
         assert [member.name for member in ours.cluster.gossip.members()] == ["a"]
 
 
-async def test_only_servers_are_taken_into_the_wan_pool():
+async def test_only_servers_can_join_the_wan_pool():
     async with world(expect=1) as here:
         server = await here.start_server("a", wan_port=0)
         client = await here.start_client("c")

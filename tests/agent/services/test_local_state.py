@@ -46,7 +46,7 @@ async def restored(data_dir: Path, runtime: Runtime | None = None) -> LocalState
     return state
 
 
-async def test_a_registration_is_there_with_its_check_and_each_change_is_told() -> None:
+async def test_a_registration_is_stored_with_its_check_and_each_change_is_published() -> None:
     state = local_state()
     calls: list[int] = []
     unsubscribe = state.subscribe(lambda: calls.append(len(state.services())))
@@ -68,7 +68,7 @@ async def test_a_registration_is_there_with_its_check_and_each_change_is_told() 
     assert calls == [1, 1, 0]
 
 
-async def test_ids_are_one_whatever_their_case() -> None:
+async def test_ids_are_case_insensitive() -> None:
     state = local_state()
     await state.add_service(service_definition({"Name": "Web"}))
     await state.add_service(service_definition({"Name": "web", "Port": 2}))
@@ -104,7 +104,7 @@ async def test_what_was_removed_stays_removed_after_a_restart(tmp_path: Path) ->
     assert not list(tmp_path.rglob("*.json"))
 
 
-async def test_services_of_configuration_files_are_not_kept_and_replace_kept_ones(tmp_path: Path) -> None:
+async def test_services_from_configuration_files_are_not_persisted_and_replace_persisted_ones(tmp_path: Path) -> None:
     state = local_state(tmp_path)
     await state.add_service(service_definition(WEB))
     again = await restored(tmp_path)
@@ -113,7 +113,7 @@ async def test_services_of_configuration_files_are_not_kept_and_replace_kept_one
     assert (await restored(tmp_path)).services() == ()
 
 
-async def test_a_registration_that_cannot_be_kept_changes_nothing(tmp_path: Path) -> None:
+async def test_a_registration_that_cannot_be_persisted_changes_nothing(tmp_path: Path) -> None:
     (tmp_path / "services").write_text("in the way")
     state = local_state(tmp_path)
     with pytest.raises(StorageFailed, match="services"):
@@ -135,7 +135,7 @@ async def test_a_damaged_file_is_left_alone_and_the_rest_restored(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None)
 @given(st.data())
-def test_no_damage_to_a_kept_file_stops_the_agent_or_loses_another(tmp_path: Path, data: st.DataObject) -> None:
+def test_no_damage_to_a_stored_file_stops_the_agent_or_loses_another(tmp_path: Path, data: st.DataObject) -> None:
     async def damaged() -> tuple[str, ...]:
         state = local_state(tmp_path)
         await state.add_service(service_definition(WEB))
@@ -249,7 +249,7 @@ async def test_the_port_of_a_draining_sidecar_is_kept_for_it() -> None:
     assert await port_of_new("c") == 21000
 
 
-async def test_only_its_own_sidecar_goes_with_a_service() -> None:
+async def test_deregistering_a_service_removes_only_its_own_sidecar() -> None:
     state = local_state()
     await state.add_service(service_definition({"Name": "web"}))
     proxy = {
@@ -303,7 +303,7 @@ async def test_concurrent_registrations_of_one_service_leave_disk_and_memory_ali
     assert (await restored(tmp_path)).services() == state.services()
 
 
-async def test_a_caller_that_goes_away_leaves_disk_and_memory_alike(tmp_path: Path) -> None:
+async def test_a_cancelled_caller_leaves_disk_and_memory_consistent(tmp_path: Path) -> None:
     state = local_state(tmp_path)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(state.add_service, service_definition(WEB))
@@ -312,7 +312,7 @@ async def test_a_caller_that_goes_away_leaves_disk_and_memory_alike(tmp_path: Pa
     assert (await restored(tmp_path)).services() == state.services()
 
 
-async def test_output_can_be_thrown_away() -> None:
+async def test_check_output_can_be_discarded() -> None:
     state = local_state()
     await state.add_check(check_definition({"Name": "c", "TTL": "1s"}))
     state.discards_output = True
@@ -330,7 +330,7 @@ def test_cut_output_never_splits_a_character(output: str, limit: int) -> None:
     assert cut == output or len(cut.partition(" ... (captured")[0].encode()) <= limit
 
 
-async def test_a_service_has_the_secret_it_was_registered_by_also_after_a_restart(tmp_path) -> None:
+async def test_a_service_keeps_its_registration_token_across_a_restart(tmp_path) -> None:
     def state(file_token: str) -> LocalState:
         return LocalState("node-1", Runtime(seed=1), data_dir=tmp_path, file_token=lambda: file_token)
 

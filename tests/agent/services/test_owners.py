@@ -281,7 +281,7 @@ async def test_a_rejected_release_does_not_remove_other_sidecars_from_the_worker
     assert not agent.external.ids  # it would otherwise serve with rules that are never updated
 
 
-async def test_nomad_cannot_start_envoy_for_a_job_that_asks_for_the_workers():
+async def test_nomad_cannot_start_envoy_for_a_job_that_selects_the_workers():
     agent = await started(None, meshed(config={"owner": "worker"}, **NOMAD))
     with pytest.raises(InvalidRequest, match='sets owner = "worker"'):
         await agent.assign("external")

@@ -118,7 +118,7 @@ async def test_a_service_is_denied_what_another_has_taken_first_also_after_a_res
         checked(HTTP=f"http://127.0.0.1:{API_PORT}/v1/status/leader"),
     ],
 )
-async def test_what_does_not_overlap_needs_no_further_permission(body):
+async def test_a_registration_without_overlap_needs_no_further_permission(body):
     state = host()
     await register(state, VICTIM, BILLING)
     await register(state, body, SHOP)
@@ -203,7 +203,7 @@ async def test_tokens_that_may_write_both_services_share_a_port_also_after_a_res
         assert not withheld(one, "billing", "forward", 8080)
 
 
-async def test_a_config_entry_gets_no_port_of_another_service_whoever_registered_the_sidecar():
+async def test_a_config_entry_gets_no_port_of_another_service_regardless_of_the_sidecars_token():
     state = host()
     await register(state, VICTIM, BILLING)
     await register(state, meshed("shop", 81, Upstreams=upstream(9191, "127.0.0.2")), ALL_RIGHTS)

@@ -72,7 +72,7 @@ async def test_the_node_is_registered_as_it_describes_itself(agent: Agent, autoj
     assert answer.value.node.meta == {"rack": "2"}
 
 
-async def test_a_change_is_in_the_catalog_at_once_and_needs_no_read(agent: Agent, autojump_clock: Clock) -> None:
+async def test_a_change_reaches_the_catalog_immediately_without_a_read(agent: Agent, autojump_clock: Clock) -> None:
     reads = len(agent.backend.options)
     started = trio.current_time()
     await agent.state.add_service(service_definition({**WEB, "Connect": {"SidecarService": {}}}))
@@ -138,7 +138,7 @@ async def test_a_restarting_agent_does_not_take_its_healthy_services_out(tmp_pat
     assert last == dict.fromkeys(last, "critical")
 
 
-async def test_what_others_changed_is_put_right_by_the_next_full_sync(agent: Agent, autojump_clock: Clock) -> None:
+async def test_the_next_full_sync_reverts_changes_by_others(agent: Agent, autojump_clock: Clock) -> None:
     await agent.state.add_service(service_definition(WEB))
     await trio.testing.wait_all_tasks_blocked()
     await agent.backend.apply(Deregister("node-1", service_id="web-1"))
@@ -160,7 +160,7 @@ async def test_full_syncs_without_a_difference_write_nothing(agent: Agent, autoj
     assert 2 * 5 <= len(agent.backend.options) - reads <= 2 * 11
 
 
-async def test_a_node_row_overwritten_at_the_start_is_put_right_within_seconds(
+async def test_a_node_row_overwritten_at_startup_is_corrected_within_seconds(
     agent: Agent, autojump_clock: Clock
 ) -> None:
     await agent.backend.apply(Register(replace(NODE, meta={})))
@@ -195,7 +195,7 @@ async def test_a_server_that_appears_ends_the_pause_after_a_failure(agent: Agent
     assert set(await agent.services()) == {"web-1"}
 
 
-async def test_the_first_reason_of_a_check_that_fails_from_its_beginning_does_not_wait(
+async def test_the_first_output_of_an_initially_failing_check_is_synced_immediately(
     agent: Agent, autojump_clock: Clock
 ) -> None:
     await agent.state.add_check(check_definition({"Name": "c", "TTL": "10s"}))
@@ -205,9 +205,7 @@ async def test_the_first_reason_of_a_check_that_fails_from_its_beginning_does_no
     assert (await agent.checks())["c"].output == "connection refused"
 
 
-async def test_changes_of_output_alone_wait_and_a_change_of_status_does_not(
-    agent: Agent, autojump_clock: Clock
-) -> None:
+async def test_output_changes_are_deferred_and_status_changes_are_not(agent: Agent, autojump_clock: Clock) -> None:
     await agent.state.add_check(check_definition({"Name": "c", "TTL": "10s", "Status": "passing"}))
     await trio.testing.wait_all_tasks_blocked()
     agent.backend.commands.clear()
@@ -225,7 +223,7 @@ async def test_changes_of_output_alone_wait_and_a_change_of_status_does_not(
     assert (await agent.checks())["c"].output == "still hot"
 
 
-async def test_tags_that_others_may_set_are_taken_over_and_a_new_registration_has_its_own(
+async def test_tag_override_adopts_the_catalogs_tags_until_the_next_registration(
     agent: Agent, autojump_clock: Clock
 ) -> None:
     replica = {**WEB, "Tags": ["replica"], "EnableTagOverride": True}
@@ -244,7 +242,7 @@ async def test_tags_that_others_may_set_are_taken_over_and_a_new_registration_ha
     assert (await agent.services())["web-1"].tags == ("primary",)
 
 
-async def test_what_was_written_before_the_call_is_in_the_catalog_after_it(agent: Agent, autojump_clock: Clock) -> None:
+async def test_a_flush_waits_until_earlier_writes_are_in_the_catalog(agent: Agent, autojump_clock: Clock) -> None:
     async def register(number: int) -> None:
         await agent.state.add_service(service_definition({"Name": f"s{number}", "Check": {"TTL": "30s"}}))
         await agent.synchronizer.written()
@@ -262,7 +260,7 @@ async def test_what_was_written_before_the_call_is_in_the_catalog_after_it(agent
     assert trio.current_time() == 0.0
 
 
-async def test_nobody_waits_long_for_servers_that_are_away_and_whoever_asks_finds_them_back(
+async def test_a_flush_does_not_wait_long_for_unreachable_servers_and_notices_their_return(
     agent: Agent, autojump_clock: Clock
 ) -> None:
     agent.backend.failure = NoLeader("no leader")
@@ -279,7 +277,7 @@ async def test_nobody_waits_long_for_servers_that_are_away_and_whoever_asks_find
 
 
 @pytest.mark.parametrize("is_raised", [False, True])  # by a server that judges it, or as an older one would lose part
-async def test_a_refused_registration_is_asked_again_only_by_a_full_sync_and_holds_up_nothing(
+async def test_a_denied_registration_is_retried_only_by_a_full_sync_and_blocks_nothing(
     is_raised: bool, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Refusing(MemoryBackend):
@@ -306,7 +304,7 @@ async def test_a_refused_registration_is_asked_again_only_by_a_full_sync_and_hol
     assert "rejected a registration of this agent: it is bad" in caplog.text
 
 
-async def test_a_new_service_is_written_with_its_token_and_soon_after_that_may(
+async def test_a_new_service_is_synced_with_its_token_soon_after_that_is_authorized(
     autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Judging(MemoryBackend):
@@ -366,7 +364,7 @@ async def test_a_service_that_departs_during_its_registration_is_not_reported_as
 
 
 @pytest.mark.parametrize(("nodes", "scale"), [(1, 1), (128, 1), (129, 2), (256, 2), (257, 3), (8192, 7)])
-def test_intervals_stretch_with_the_cluster(nodes: int, scale: int) -> None:
+def test_sync_intervals_grow_with_the_cluster(nodes: int, scale: int) -> None:
     assert cluster_scale(nodes) == scale
 
 

@@ -29,7 +29,7 @@ def rendered(settings):
         ({"Enabled": True, "Type": "otlp", "DisableListenerLogs": True}, AccessLogConfig("otlp", json_format="consul")),
     ],
 )
-def test_the_entry_says_where_lines_go_and_how_they_look(settings, config):
+def test_the_entry_sets_the_access_logs_destination_and_format(settings, config):
     checked_config_entry({"Kind": "proxy-defaults", "Name": "global", "AccessLogs": settings})
     assert rendered(settings) == (config, [])
     assert valid_log(consul_access_log(None, []), FORMER, []) == AccessLogConfig()
@@ -39,7 +39,7 @@ def test_the_entry_says_where_lines_go_and_how_they_look(settings, config):
     ("settings", "reason"),
     [({"Type": "file"}, "has no Path"), ({"Type": "syslog"}, "has the unknown type 'syslog'")],
 )
-def test_what_cannot_be_logged_is_said(settings, reason):
+def test_unsupported_log_settings_are_reported(settings, reason):
     config, warnings = rendered({"Enabled": True, **settings})
     assert config.path == ""
     assert warnings == [f"proxy-defaults: the access log {reason}, so nothing is logged"]

@@ -24,7 +24,7 @@ class Held(dict):
         return super().get(*arguments)
 
 
-async def test_a_change_is_not_looked_at_in_the_middle_of_another_one(nursery):
+async def test_changes_are_validated_one_at_a_time(nursery):
     backend, body, checked = MemoryBackend(), Held(), []
 
     async def write_gateway():

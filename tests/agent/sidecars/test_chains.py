@@ -5,7 +5,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.resources.document import Document, entry_of
 
 
-def test_only_chains_that_rest_on_a_changed_entry_are_compiled_anew():
+def test_only_chains_that_depend_on_a_changed_entry_are_recompiled():
     chains = Chains("dc1")
     redirect = ConfigEntry("service-resolver", "web", {"Redirect": {"Service": "api"}})
     chains.take([redirect])
@@ -25,7 +25,7 @@ def test_only_chains_that_rest_on_a_changed_entry_are_compiled_anew():
     }
 
 
-def test_entries_that_make_no_sense_leave_the_reason_until_they_change():
+def test_invalid_entries_keep_their_error_until_they_change():
     chains = Chains("dc1")
     loop = [
         ConfigEntry("service-resolver", one, {"Redirect": {"Service": other}})

@@ -6,7 +6,7 @@ from mesh.model.intention import Intention
 from tests.support.sidecars.managed_sidecars import API_UPSTREAM, WEB, WEB_PROXY, Agent, proxy_of, running, settle
 
 
-async def test_services_come_and_go_and_so_do_their_watches_and_leaves(autojump_clock, backend):
+async def test_watches_and_leaves_are_added_and_removed_with_their_services(autojump_clock, backend):
     async with running(Agent(backend, WEB)) as agent:
         await settle()
         agent.services.put(WEB, WEB_PROXY, proxy_of("db", port=21001, local_service_port=5432))
@@ -44,9 +44,7 @@ async def test_a_deregistered_sidecar_obeys_policy_while_callers_leave_and_its_o
         assert not agent.leaves.ends()
 
 
-async def test_a_sidecar_that_comes_back_or_needs_the_address_of_one_that_left_is_served_at_once(
-    autojump_clock, backend
-):
+async def test_a_sidecar_that_returns_or_reuses_a_departed_ones_address_is_served_immediately(autojump_clock, backend):
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
         agent.services.put(WEB)

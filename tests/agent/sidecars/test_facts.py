@@ -30,7 +30,7 @@ def register(port):
     return Register(Node("host", "10.0.0.1"), Service("web", "web", port=port))
 
 
-async def test_no_task_waits_where_changes_are_told(autojump_clock, nursery):
+async def test_queries_use_callbacks_instead_of_tasks_where_the_backend_supports_them(autojump_clock, nursery):
     backend, news = NearBackend(), []
     facts = ClusterFacts(
         backend, "dc1", random.Random(1), on_news=lambda query, _: news.append(query.service), on_entries=print
@@ -56,7 +56,7 @@ async def test_no_task_waits_where_changes_are_told(autojump_clock, nursery):
     assert len(backend.registry) == 0
 
 
-async def test_thousands_of_documents_are_read_beside_everything_else(nursery):
+async def test_reading_thousands_of_resources_does_not_block_other_tasks(nursery):
     backend, is_known = NearBackend(), trio.Event()
 
     def heard(_outdated) -> None:

@@ -87,7 +87,7 @@ async def test_a_slow_push_does_not_delay_a_change_that_comes_much_later(autojum
         assert len(agent.served().outbound[0].target.endpoints) == 2
 
 
-async def test_deny_reaches_the_worker_within_200_ms_and_its_removal_too(autojump_clock, backend):
+async def test_a_deny_and_its_removal_reach_the_worker_within_200_ms(autojump_clock, backend):
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
         for _ in range(20):
@@ -103,7 +103,7 @@ async def test_deny_reaches_the_worker_within_200_ms_and_its_removal_too(autojum
             assert agent.served().inbound.intentions == ()
 
 
-async def test_burst_of_changes_becomes_one_configuration(autojump_clock, backend):
+async def test_a_burst_of_changes_becomes_one_configuration(autojump_clock, backend):
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
         before = len(agent.worker.configs)
@@ -126,7 +126,7 @@ async def test_change_that_alters_nothing_is_not_pushed(autojump_clock, backend)
         assert agent.worker.attempts == before
 
 
-async def test_resources_are_followed(autojump_clock, backend):
+async def test_changes_of_resources_reach_the_worker(autojump_clock, backend):
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
         assert agent.served().outbound[0].protocol == "tcp"

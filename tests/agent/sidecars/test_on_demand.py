@@ -42,7 +42,7 @@ async def mesh(backend):
     return backend
 
 
-async def test_a_service_is_followed_from_its_first_use_until_it_is_idle(autojump_clock, mesh):
+async def test_a_service_is_watched_from_its_first_use_until_it_is_idle(autojump_clock, mesh):
     await mesh.apply(ConfigEntrySet(ConfigEntry("service-resolver", "api", {"Failover": {"*": {"Service": "backup"}}})))
     usage = ServiceUsage()
     async with running(Agent(mesh, WEB, LAZY, usage=usage)) as agent:

@@ -19,7 +19,7 @@ from tests.support.sidecars.managed_sidecars import (
 )
 
 
-async def test_outage_of_the_servers_changes_nothing_and_its_end_brings_the_news(autojump_clock, backend):
+async def test_a_server_outage_changes_nothing_and_updates_resume_afterwards(autojump_clock, backend):
     await register_api(backend)
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
@@ -37,7 +37,7 @@ async def test_outage_of_the_servers_changes_nothing_and_its_end_brings_the_news
         assert agent.served("new") is not None
 
 
-async def test_taken_over_worker_is_told_nothing_before_every_fact_is_known(autojump_clock, backend):
+async def test_an_adopted_worker_gets_no_configuration_until_all_inputs_are_known(autojump_clock, backend):
     await register_api(backend)
     backend.down = True
     worker = Worker()
@@ -51,7 +51,7 @@ async def test_taken_over_worker_is_told_nothing_before_every_fact_is_known(auto
         assert len(agent.served().outbound[0].target.endpoints) == 1
 
 
-async def test_taken_over_worker_keeps_its_virtual_services_until_all_of_them_are_known_again(autojump_clock, backend):
+async def test_an_adopted_worker_keeps_its_virtual_services_until_all_are_known_again(autojump_clock, backend):
     await backend.apply(VirtualIpsBegin())
     await register(backend, proxy_of("api"), proxy_of("db"))
     await backend.apply(ConfigEntrySet(ConfigEntry("proxy-defaults", "global", {"Mode": "transparent"})))
@@ -63,7 +63,7 @@ async def test_taken_over_worker_keeps_its_virtual_services_until_all_of_them_ar
         assert [len(one.target.endpoints) for one in first if one.role == "virtual"] == [1, 1]
 
 
-async def test_identity_that_is_refused_does_not_hold_up_a_taken_over_worker(autojump_clock, backend):
+async def test_a_denied_identity_does_not_block_an_adopted_worker(autojump_clock, backend):
     worker = Worker()
     worker.fresh, worker.running = False, True
     async with running(Agent(backend, WEB, WEB_PROXY, proxy_of("bad name", port=21009), worker=worker)):
@@ -90,7 +90,7 @@ async def test_crashed_manager_that_starts_again_does_not_empty_the_worker(autoj
     assert len(agent.served().outbound[0].target.endpoints) == 2
 
 
-async def test_new_worker_is_told_everything_again(autojump_clock, backend):
+async def test_a_new_worker_gets_the_whole_configuration(autojump_clock, backend):
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
         await settle()
         before = len(agent.worker.configs)
@@ -100,7 +100,7 @@ async def test_new_worker_is_told_everything_again(autojump_clock, backend):
         assert agent.worker.configs[-1].sidecars == agent.worker.configs[-2].sidecars
 
 
-async def test_worker_that_is_away_is_tried_again_with_back_off(autojump_clock, backend):
+async def test_an_unreachable_worker_is_retried_with_backoff(autojump_clock, backend):
     agent = Agent(backend, WEB, WEB_PROXY)
     agent.worker.unreachable = True
     async with running(agent):

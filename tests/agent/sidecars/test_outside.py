@@ -67,7 +67,7 @@ def test_workloads_are_found_by_their_labels_in_the_same_namespace():
     assert places(outbound(text, service_port=80)[0]) == [("10.1.0.1", 8080, 3)]
 
 
-def test_behind_a_transparent_sidecar_names_may_be_called_where_they_are():
+def test_a_transparent_sidecar_reaches_external_names_at_their_own_addresses():
     listeners = outbound(f"{PAYMENTS}  resolution: DNS\n", mode="transparent")
     (transparent,) = (one for one in listeners if one.role == "transparent")
     assert transparent.outside == (("payments.example", 443), ("payments.example", 80))
@@ -86,7 +86,7 @@ def test_without_resolution_connections_go_where_the_application_dialed(given):
 
 
 @pytest.mark.parametrize("given", ["  resolution: STATIC\n", "  resolution: STATIC\n  endpoints: []\n"])
-def test_an_entry_that_is_nowhere_is_refused(given):
+def test_an_entry_without_endpoints_is_rejected(given):
     (fault,) = read_resources({"": f"{PAYMENTS}{given}".encode()}).faults
     assert "set `addresses` or `endpoints`, or use `resolution: DNS`" in fault.text
 

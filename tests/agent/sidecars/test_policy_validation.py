@@ -243,7 +243,7 @@ def test_an_unknown_value_of_the_dry_run_annotation_is_rejected():
     assert 'must be "true" or "false"' in found.faults[0].text
 
 
-def test_a_dry_run_allow_admits_nobody_whom_another_policy_keeps_out():
+def test_a_dry_run_allow_admits_no_caller_that_another_policy_denies():
     tried = reading({"rules": [operation(paths=["/new"])]}, "true").accepted[0].entry
     assert verdict(rules_of(tried), b"/old").text == "audit-denied: rule *=>api no dry-run policy allows it"
     enforced = entry_of(Document(KIND, "old", spec={"rules": [operation(paths=["/old"])]}))

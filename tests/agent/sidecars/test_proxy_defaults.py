@@ -25,11 +25,11 @@ def entries(**bodies):
         ("transparent", {"service": DIRECT}, "transparent"),
     ],
 )
-def test_the_most_particular_mode_holds(registered, found, mode):
+def test_the_most_specific_mode_applies(registered, found, mode):
     assert with_defaults(Proxy("web", mode=registered), entries(**found)).mode == mode
 
 
-def test_each_transparent_setting_is_looked_for_on_its_own():
+def test_each_transparent_setting_is_resolved_separately():
     service = {"TransparentProxy": {"DialedDirectly": True}}
     proxy = {"TransparentProxy": {"OutboundListenerPort": 15002}}
     assert with_defaults(Proxy("web"), entries(service=service, proxy=proxy)).transparent_proxy == TransparentProxy(
@@ -39,7 +39,7 @@ def test_each_transparent_setting_is_looked_for_on_its_own():
     assert with_defaults(registered, entries(proxy=proxy)).transparent_proxy == TransparentProxy(16000)
 
 
-def test_settings_are_the_registrations_or_else_the_services_or_else_those_of_all_proxies():
+def test_settings_come_from_the_registration_then_service_defaults_then_proxy_defaults():
     service = {"Protocol": "http", "LocalRequestTimeoutMs": 4000, "MaxInboundConnections": 7}
     proxy = {"Config": {"protocol": "tcp", "local_connect_timeout_ms": 250, "forward_client_cert": "sanitize"}}
     registered = Proxy("web", config={"max_inbound_connections": 9, "protocol": "", "bind_port": 1})
@@ -49,11 +49,11 @@ def test_settings_are_the_registrations_or_else_the_services_or_else_those_of_al
     }  # fmt: skip
 
 
-def test_defaults_of_another_service_say_nothing():
+def test_defaults_of_another_service_do_not_apply():
     assert with_defaults(Proxy("api"), entries(service=TRANSPARENT)) == Proxy("api")
 
 
-def test_exposed_paths_are_those_of_the_most_particular():
+def test_exposed_paths_come_from_the_most_specific_source():
     service = {"Expose": {"Paths": [{"Path": "/metrics", "ListenerPort": 5, "LocalPathPort": 6}]}}
     proxy = {"Expose": {"Checks": True, "Paths": [{"Path": "/all", "ListenerPort": 7}]}}
     exposed = with_defaults(Proxy("web"), entries(service=service, proxy=proxy)).expose

@@ -26,7 +26,7 @@ def port_taken(port):
     return refuses
 
 
-async def test_one_refused_sidecar_keeps_no_other_from_its_next_deny(autojump_clock, backend):
+async def test_a_rejected_sidecar_does_not_delay_anothers_next_deny(autojump_clock, backend):
     taken = proxy_of("a", port=21666, local_service_port=8081)
     agent = Agent(backend, WEB, WEB_PROXY, taken, proxy_of("z", port=21003))
     agent.worker.refuses = port_taken(21666)
@@ -47,7 +47,7 @@ async def test_one_refused_sidecar_keeps_no_other_from_its_next_deny(autojump_cl
         assert agent.served("a") is not None
 
 
-async def test_refused_change_of_a_sidecar_leaves_its_former_configuration(autojump_clock, backend):
+async def test_rejected_change_of_a_sidecar_leaves_its_former_configuration(autojump_clock, backend):
     agent = Agent(backend, WEB, WEB_PROXY)
     async with running(agent):
         await settle()
@@ -59,7 +59,7 @@ async def test_refused_change_of_a_sidecar_leaves_its_former_configuration(autoj
 
 
 @pytest.mark.parametrize("upstream_port", [9191, 99999])  # what the worker refuses, and what is not even handed over
-async def test_a_sidecar_whose_change_is_refused_still_gets_its_next_deny(autojump_clock, backend, upstream_port):
+async def test_a_sidecar_whose_change_is_rejected_still_gets_its_next_deny(autojump_clock, backend, upstream_port):
     agent = Agent(backend, WEB, WEB_PROXY)
     async with running(agent):
         await settle()
@@ -73,7 +73,7 @@ async def test_a_sidecar_whose_change_is_refused_still_gets_its_next_deny(autoju
         assert (inbound.bind_port, len(inbound.intentions)) == (21000, 1)
 
 
-async def test_an_address_of_another_program_costs_one_listener_until_it_is_free(autojump_clock, backend, caplog):
+async def test_an_address_in_use_disables_only_one_listener_until_it_is_free(autojump_clock, backend, caplog):
     agent = Agent(backend, WEB, WEB_PROXY, proxy_of("z", port=21003))
     agent.worker.running, agent.worker.fresh = True, False  # that of an earlier agent: it must never serve less
     agent.worker.taken = frozenset((ListenerKey("127.0.0.1", 9191),))
@@ -95,7 +95,7 @@ async def test_an_address_of_another_program_costs_one_listener_until_it_is_free
     assert caplog.text.count("cannot listen on port 9191") == 1
 
 
-async def test_of_two_sidecars_on_one_address_the_one_that_had_it_keeps_it(autojump_clock, backend):
+async def test_the_first_of_two_sidecars_on_one_address_keeps_it(autojump_clock, backend):
     agent = Agent(backend, WEB, WEB_PROXY)
     async with running(agent):
         await settle()
@@ -121,7 +121,7 @@ async def test_registration_that_no_worker_could_serve_is_named_and_left_out(aut
     assert caplog.text.count("port 99999 is outside") == 1
 
 
-async def test_an_upstream_that_no_worker_could_serve_costs_the_sidecar_nothing_else(autojump_clock, backend):
+async def test_an_invalid_upstream_does_not_affect_the_rest_of_the_sidecar(autojump_clock, backend):
     def balanced_by(header: str) -> ConfigEntrySet:
         hashing = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": header}]}
         return ConfigEntrySet(ConfigEntry("service-resolver", "api", {"LoadBalancer": hashing}))
@@ -145,7 +145,7 @@ async def test_an_upstream_that_no_worker_could_serve_costs_the_sidecar_nothing_
         assert (api.target.load_balancing.hash_policies[0].name, db.bind_port) == ("a", 9193)
 
 
-async def test_of_two_transparent_sidecars_on_one_port_the_second_is_told_who_has_it(autojump_clock, backend):
+async def test_a_port_conflict_between_transparent_sidecars_names_the_owner(autojump_clock, backend):
     transparent = [proxy_of(name, port=port, mode="transparent") for name, port in (("web", 21000), ("shop", 21001))]
     async with running(Agent(backend, WEB, *transparent)) as agent:
         await settle(1.0)

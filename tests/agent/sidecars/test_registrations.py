@@ -9,7 +9,7 @@ from agent.system.runtime import Runtime
 from mesh.model.catalog import Service
 
 
-async def test_only_services_that_have_changed_are_looked_at():
+async def test_only_changed_services_are_examined():
     state = LocalState("host", Runtime(seed=1))
     web, api = Service("web", "web", port=80), Service("api", "api")
     await state.add_service(ServiceDefinition(web))

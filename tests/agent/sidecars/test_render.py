@@ -57,7 +57,7 @@ def test_rendered_rules_decide_as_the_intentions_do(seed, default_allow):
         assert policy.connection(source).allowed is expected
 
 
-async def test_no_spelling_of_a_name_dodges_a_deny():
+async def test_no_spelling_of_a_name_evades_a_deny():
     backend = MemoryBackend()
     await backend.apply(IntentionUpsert(Intention("WEB", "API", "deny")))
     rules = (await backend.read(MatchIntentions("destination", "Api"), ReadOptions())).value
@@ -69,7 +69,7 @@ async def test_no_spelling_of_a_name_dodges_a_deny():
         assert policy.connection(caller.service).allowed is allowed
 
 
-def test_entries_hold_for_every_spelling_of_a_service():
+def test_entries_apply_to_every_spelling_of_a_service():
     policy = {"targets": {"api": {"pool": {"requests_max": 9}}}}
     entries = by_name(
         (
@@ -101,13 +101,13 @@ KEYS = (
 
 @settings(max_examples=300)
 @given(st.dictionaries(st.sampled_from(KEYS), JSON), st.dictionaries(st.sampled_from(KEYS), JSON))
-def test_opaque_configuration_of_any_shape_is_rendered_or_ignored_but_never_raises(config, body):
+def test_any_opaque_configuration_is_rendered_or_ignored_but_never_raises(config, body):
     proxy = replace(PROXY.proxy, config=config, upstreams=(Upstream("api", local_bind_port=9191, config=config),))
     entries = {key: ConfigEntry(*key, body) for key in (("service-defaults", "web"), ("proxy-defaults", "global"))}
     render(facts(service=replace(PROXY, proxy=proxy), entries=entries))
 
 
-def test_endpoints_take_the_services_address_before_the_nodes_and_skip_what_has_none():
+def test_endpoints_prefer_the_services_address_to_the_nodes_and_need_one_of_them():
     rows = tuple(
         ServiceHealth(Node("n", node_address), Service("p", service_id, address=address, port=port), ())
         for service_id, node_address, address, port in (
@@ -125,7 +125,7 @@ def test_endpoints_take_the_services_address_before_the_nodes_and_skip_what_has_
     check(WorkerConfig(0, (config,)))
 
 
-def test_a_strange_row_in_the_catalog_costs_only_itself():
+def test_an_invalid_catalog_row_affects_no_other_row():
     rows = tuple(
         ServiceHealth(Node(node, "10.0.0.1"), Service("p", service_id, address=address, port=port), ())
         for node, service_id, address, port in (
@@ -169,7 +169,7 @@ def test_instances_whose_checks_warn_are_used_by_their_weight_unless_a_subset_wa
 @pytest.mark.parametrize(
     ("balancer", "kind"), [(None, "round_robin"), ({"Policy": ""}, "round_robin"), ({"Policy": "random"}, "random")]
 )
-def test_instances_take_turns_unless_a_resolver_says_otherwise(balancer, kind):
+def test_round_robin_is_the_default_unless_a_resolver_overrides_it(balancer, kind):
     """One that fails at once, as its application is down, is always the least busy one."""
     entry = entry_of("service-resolver", "api", {"LoadBalancer": balancer} if balancer else {})
     chain = compile_chain("api", entry, datacenter="dc1")
@@ -187,7 +187,7 @@ def test_instances_take_turns_unless_a_resolver_says_otherwise(balancer, kind):
         ({"PassiveHealthCheck": {"EnforcingConsecutive5xx": 50}}, {}, OutlierDetection(enforcing_consecutive_5xx=50)),
     ],
 )  # fmt: skip
-def test_passive_health_checks_are_on_and_as_the_registration_or_else_the_entry_says(config, defaults, expected):
+def test_passive_health_checks_are_on_and_follow_the_registration_or_else_the_entry(config, defaults, expected):
     """Consul has Envoy look out for outliers of every upstream; registrations are in either spelling."""
     proxy = replace(PROXY.proxy, upstreams=(Upstream("api", local_bind_port=9191, config=config),))
     entry = entry_of("service-defaults", "web", {"UpstreamConfig": {"Defaults": {"PassiveHealthCheck": defaults}}})
@@ -196,7 +196,7 @@ def test_passive_health_checks_are_on_and_as_the_registration_or_else_the_entry_
     assert not rendered.warnings
 
 
-def test_names_are_no_addresses_to_listen_on_or_to_find_the_application_at():
+def test_host_names_are_rejected_as_listen_and_application_addresses():
     named = replace(PROXY.proxy, local_service_address="app.example.com")
     assert render(facts(service=replace(PROXY, proxy=named))).config.inbound is None
     bound = replace(
@@ -231,7 +231,7 @@ def inbound_of(*entries, config=None, **changes):
     [("", "", "strict"), ("permissive", "", "permissive"), ("", "permissive", "permissive"),
      ("strict", "permissive", "strict")],
 )  # fmt: skip
-def test_mtls_mode_is_the_services_or_else_that_of_all_proxies(service, proxies, expected):
+def test_the_mtls_mode_comes_from_service_defaults_or_else_proxy_defaults(service, proxies, expected):
     inbound, _ = inbound_of(
         entry_of("service-defaults", "web", {"MutualTLSMode": service}),
         entry_of("proxy-defaults", "global", {"MutualTLSMode": proxies}),
@@ -239,7 +239,7 @@ def test_mtls_mode_is_the_services_or_else_that_of_all_proxies(service, proxies,
     assert inbound.mtls == expected
 
 
-def test_audit_mode_of_a_service_or_of_all_is_asked_for_in_metadata():
+def test_audit_mode_is_set_in_the_metadata_of_a_service_or_of_all():
     audit, enforce = {"mesh-intentions": "audit"}, {"mesh-intentions": "enforce"}
     assert inbound_of(entry_of("service-defaults", "web", {}, audit))[0].audit
     everybody = entry_of("proxy-defaults", "global", {}, audit)
@@ -254,7 +254,7 @@ def test_audit_mode_of_a_service_or_of_all_is_asked_for_in_metadata():
     ("given", "kib", "warned"),
     [(None, 60, 0), (1, 1, 0), (8192, 8192, 0), (0, 60, 1), (8193, 60, 1), ("100", 60, 1), (True, 60, 1)],
 )
-def test_heads_may_be_as_large_as_envoys(given, kib, warned):
+def test_the_header_size_limit_equals_envoys(given, kib, warned):
     config = {} if given is None else {"max_request_headers_kb": given}
     found = render(facts(service=replace(PROXY, proxy=replace(PROXY.proxy, config=config))))
     assert (found.config.head_bytes_max, len(found.warnings)) == (kib * 1024, warned)
@@ -273,7 +273,7 @@ def test_client_certificates_are_forwarded_as_configured_unless_the_mesh_forbids
     assert len(warnings) == 2
 
 
-def test_a_request_is_under_the_limit_of_its_path_or_else_of_the_instance():
+def test_a_request_uses_the_rate_limit_of_its_path_or_else_of_the_instance():
     def of(limits):
         return inbound_of(entry_of("service-defaults", "web", {"RateLimits": {"InstanceLevel": limits}}))[0]
 
@@ -296,7 +296,7 @@ def test_permissions_on_a_service_that_is_not_http_are_warned_about():
     assert "rule a=>web is invalid, so it denies every call" in warning
 
 
-def test_paths_are_normalised_as_the_mesh_entry_says():
+def test_path_normalization_follows_the_mesh_entry():
     def of(**normalization):
         http = {"Incoming": {"RequestNormalization": normalization}}
         inbound, warnings = inbound_of(entry_of("mesh", "mesh", {"HTTP": http}))
@@ -309,7 +309,7 @@ def test_paths_are_normalised_as_the_mesh_entry_says():
     assert of(InsecureDisablePathNormalization=True, HeadersWithUnderscoresAction="DROP_HEADER") == (PathPolicy(), 2)
 
 
-def test_localities_are_what_nodes_say_in_their_metadata():
+def test_localities_come_from_node_metadata():
     rows = tuple(
         ServiceHealth(Node(name, "10.0.0.1", meta=meta), Service("p", name, port=1), ())
         for name, meta in (("a", {"region": "eu", "zone": "1"}), ("b", {"region": "eu"}), ("c", {"zone": "1"}))
@@ -369,7 +369,7 @@ def test_exposed_paths_are_plain_listeners_for_these_paths_alone():
     assert len(rendered.warnings) == len(wrong)
 
 
-def test_an_upstream_has_a_rate_limit_if_its_registration_says_so():
+def test_an_upstream_has_the_rate_limit_of_its_registration():
     def rendered(limit):
         upstream = Upstream("api", local_bind_port=9191, config={"rate_limit": limit})
         proxy = replace(PROXY.proxy, upstreams=(upstream,))
@@ -390,7 +390,7 @@ def test_an_upstream_redirected_to_an_unknown_datacenter_has_no_endpoints_and_a_
     assert "api in dc2 is unreachable" in rendered.warnings[0]
 
 
-def test_an_upstream_that_nobody_serves_is_named():
+def test_an_upstream_without_instances_is_reported():
     rendered = render(facts())
     assert unserved(rendered.config) == {"api"}
 
@@ -437,7 +437,7 @@ def probes(shape, name=""):
 @pytest.mark.parametrize(
     "kind", ["service-defaults", "proxy-defaults", "mesh", "service-resolver", "service-router", "service-splitter"]
 )
-async def test_a_config_entry_is_either_refused_or_served(kind):
+async def test_a_config_entry_is_either_rejected_or_served(kind):
     backend = MemoryBackend()
     http = ConfigEntry("service-defaults", "api", {"Protocol": "http"})
     await backend.apply(ConfigEntrySet(http, cas_index=0))
@@ -458,7 +458,7 @@ async def test_a_config_entry_is_either_refused_or_served(kind):
     assert accepted
 
 
-def test_the_filter_of_a_subset_can_ask_for_all_that_an_instance_shows_it():
+def test_a_subset_filter_can_use_every_field_of_an_instance():
     def names(value):
         if isinstance(value, dict):
             return {key: names(inner) if key != "Meta" else None for key, inner in value.items()}

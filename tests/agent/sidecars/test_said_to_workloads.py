@@ -29,12 +29,12 @@ def configured(kind: str, spec: str, *more: str):
         ("{accessLogging: [{match: {mode: CLIENT_AND_SERVER}}]}", "/dev/stdout", BOTH),
     ],
 )
-def test_a_side_of_requests_is_logged_or_not(spec, path, sides):
+def test_access_logs_can_be_enabled_per_direction(spec, path, sides):
     config = configured("Telemetry", spec)
     assert (config.access_log.path, config.logged_sides) == (path, sides)
 
 
-def test_the_general_log_goes_on_where_only_one_side_is_spoken_of():
+def test_the_default_log_stays_when_a_resource_configures_only_one_direction():
     config = configured(
         "Telemetry", "{accessLogging: [{match: {mode: SERVER}, disabled: true}]}", "accessLogFile: /a.log\n"
     )
@@ -45,16 +45,16 @@ def test_the_general_log_goes_on_where_only_one_side_is_spoken_of():
     ("tracing", "share"),
     [("{randomSamplingPercentage: 5}", 0.05), ("{disableSpanReporting: true}", -1.0), ("{}", None)],
 )
-def test_a_service_has_its_own_share_of_traces(tracing, share):
+def test_a_service_has_its_own_sampling_rate(tracing, share):
     assert configured("Telemetry", f"{{tracing: [{tracing}]}}").trace_sampling == share
 
 
 @pytest.mark.parametrize(("port", "mode"), [(8080, "permissive"), (9090, "strict")])
-def test_a_mode_may_be_for_applications_at_a_port(port, mode):
+def test_an_mtls_mode_can_apply_to_one_application_port(port, mode):
     modes = f"mtls: {{mode: STRICT}}, portLevelMtls: {{{port}: {{mode: PERMISSIVE}}}}"
     spec = f"{{selector: {{matchLabels: {{app: web}}}}, {modes}}}"
     assert configured("PeerAuthentication", spec).inbound.mtls == mode
 
 
-def test_the_connections_that_come_in_are_limited():
+def test_inbound_connections_are_limited():
     assert configured("Sidecar", "{inboundConnectionPool: {tcp: {maxConnections: 7}}}").inbound.connections_max == 7

@@ -11,7 +11,7 @@ def virtual(sidecar) -> dict[str, str]:
     return {one.bind_address: one.target.name for one in sidecar.outbound if one.role == "virtual"}
 
 
-async def test_a_transparent_sidecar_serves_what_intentions_could_let_it_call(autojump_clock, backend):
+async def test_a_transparent_sidecar_serves_the_services_that_intentions_may_allow(autojump_clock, backend):
     await backend.apply(VirtualIpsBegin())
     await register(backend, proxy_of("api"), proxy_of("db"))
     await backend.apply(ConfigEntrySet(ConfigEntry("proxy-defaults", "global", {"Mode": "transparent"})))

@@ -32,12 +32,12 @@ HERE = Surroundings("dc1", "td", None)
         ((Intention("shop", "api", "allow"),), False, set()),
     ],
 )
-def test_what_could_let_the_caller_in_is_served(rules, default_allow, found):
+def test_services_that_may_allow_the_caller_are_served(rules, default_allow, found):
     services = virtual_services((API, DB), rules, {}, source="web", default_allow=default_allow)
     assert {one.service for one in services} == found
 
 
-def test_a_service_that_only_audits_is_served():
+def test_a_service_in_audit_mode_is_served():
     entries = {("service-defaults", "db"): ConfigEntry("service-defaults", "db", {}, {MODE_KEY: "audit"})}
     assert virtual_services((API, DB), (), entries, source="web", default_allow=False) == (DB,)
 
@@ -61,7 +61,7 @@ def listeners(*services, rows=(), entries=None, declared=(), former=None, warnin
     return list(VirtualListeners().render(services, facts, declared, stored, HERE, former or {}, warnings or []))
 
 
-def test_a_service_is_served_as_when_it_is_declared():
+def test_a_virtual_service_is_rendered_like_a_declared_upstream():
     entries = {("service-defaults", "api"): ConfigEntry("service-defaults", "api", {"Protocol": "http"})}
     declared = Upstream("api", local_bind_port=1, config={"connect_timeout_ms": 100})
     (listener,) = listeners(API, rows=[instance("api", 1)], entries=entries, declared=[declared])
@@ -70,7 +70,7 @@ def test_a_service_is_served_as_when_it_is_declared():
     assert [one.port for one in listener.target.endpoints] == [20000]
 
 
-def test_declared_virtual_addresses_are_the_first_claimants_and_never_another_services_own():
+def test_a_declared_virtual_address_belongs_to_its_first_claimant_and_never_takes_another_services():
     def claiming(name, number, address):
         return instance(name, number, tagged_addresses={"virtual": ServiceAddress(address, 80)})
 
@@ -102,7 +102,7 @@ def test_an_indirect_port_has_no_listener_at_the_instances_address():
     assert [one.bind_address for one in listeners(DB, rows=rows)[1:]] == ["10.0.0.2"]
 
 
-def test_a_service_whose_entries_make_no_sense_stays_as_it_is():
+def test_a_service_with_invalid_entries_keeps_its_previous_configuration():
     (former,) = listeners(API)
     facts = {"api": UpstreamFacts(None)}
     served = VirtualListeners().render((API,), facts, (), {}, HERE, {"240.0.0.1": former}, [])
@@ -110,7 +110,7 @@ def test_a_service_whose_entries_make_no_sense_stays_as_it_is():
     assert list(VirtualListeners().render((API,), facts, (), {}, HERE, {}, [])) == []
 
 
-def test_there_is_a_limit_and_it_is_said():
+def test_the_limit_on_virtual_services_is_reported():
     rows = tuple(VirtualIp(f"s{number}", f"240.0.{number // 256}.{number % 256}") for number in range(SERVICES_MAX + 5))
     services = virtual_services(rows, (), {}, source="web", default_allow=True)
     warnings = ["kept"]
@@ -118,7 +118,7 @@ def test_there_is_a_limit_and_it_is_said():
     assert warnings[1:] == [f"only the first {SERVICES_MAX} services get a virtual IP on this host"]
 
 
-def test_only_services_of_which_something_changed_are_rendered_anew():
+def test_only_changed_services_are_rendered_again():
     virtual, entries = VirtualListeners(), {}
     api = UpstreamFacts(compile_chain("api", entries, datacenter="dc1"), {"api": (instance("api", 1),)})
     db = UpstreamFacts(compile_chain("db", entries, datacenter="dc1"), {"db": (instance("db", 1, directly=True),)})
@@ -138,7 +138,7 @@ def test_only_services_of_which_something_changed_are_rendered_anew():
     ]  # fmt: skip
 
 
-def test_rules_for_one_port_of_a_service_count_at_that_port_alone():
+def test_rules_for_one_port_of_a_service_apply_only_to_that_port():
     rule = "  - matches: [{{path: {{value: /}}}}]\n    backendRefs: [{{name: {0}}}]\n"
     text = "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {name: r}\nspec:\n"
     text += "  parentRefs: [{kind: Service, name: api, port: 80}]\n  rules:\n" + rule.format("db")

@@ -40,14 +40,14 @@ async def client_of(*behaviours: str, hold_s: float = 1.0, rate: CallRate | None
         nursery.cancel_scope.cancel()
 
 
-async def test_it_sticks_to_one_server():
+async def test_a_client_keeps_using_one_server():
     async with client_of("fine", "fine", "fine") as (client, _, flaky):
         for _ in range(5):
             await client.apply(KvSet("k"))
         assert [len(server.calls) for server in flaky] == [5, 0, 0]
 
 
-async def test_a_server_that_takes_no_more_has_another_one_asked_also_for_a_write():
+async def test_calls_and_writes_fail_over_from_a_server_that_is_draining():
     async with client_of("throttled", "fine") as (client, _, flaky):
         await client.apply(KvSet("k"))
         assert [len(server.calls) for server in flaky] == [1, 1]
@@ -63,7 +63,7 @@ async def test_a_client_stays_with_a_follower_that_reports_the_death_of_the_lead
         assert servers.preferred().name == "s0"
 
 
-async def test_calls_beyond_the_rate_are_not_made():
+async def test_calls_above_the_rate_limit_are_not_sent():
     async with client_of("fine", rate=CallRate(0, 2)) as (client, _, flaky):
         for _ in range(2):
             await client.apply(KvSet("k"))
@@ -72,7 +72,7 @@ async def test_calls_beyond_the_rate_are_not_made():
         assert len(flaky[0].calls) == 2
 
 
-async def test_a_read_is_tried_again_elsewhere_when_the_server_dies_in_the_middle():
+async def test_a_read_is_retried_on_another_server_when_its_server_dies():
     async with client_of("die", "fine") as (client, servers, flaky):
         answer = await client.read(GetKv("k"), ReadOptions())
         assert answer.meta.index == 7
@@ -80,7 +80,7 @@ async def test_a_read_is_tried_again_elsewhere_when_the_server_dies_in_the_middl
         assert servers.preferred().name == "s1"
 
 
-async def test_a_write_is_not_tried_again_when_it_may_have_been_committed():
+async def test_a_write_is_not_retried_when_it_may_have_been_committed():
     async with client_of("die", "fine") as (client, _, flaky):
         with pytest.raises(OutcomeUnknown):
             await client.apply(KvSet("k"))
@@ -88,7 +88,7 @@ async def test_a_write_is_not_tried_again_when_it_may_have_been_committed():
         assert isinstance(await client.apply(KvSet("k")), Applied)  # the next one goes to the living server
 
 
-async def test_a_write_that_was_never_sent_is_tried_elsewhere():
+async def test_an_unsent_write_is_retried_on_another_server():
     async with client_of("fine", "fine") as (client, _, flaky):
         flaky[0].scope.cancel()
         await trio.testing.wait_all_tasks_blocked()
@@ -96,7 +96,7 @@ async def test_a_write_that_was_never_sent_is_tried_elsewhere():
         assert len(flaky[1].calls) == 1
 
 
-async def test_without_a_leader_it_asks_until_the_hold_time_is_over():
+async def test_without_a_leader_a_call_is_retried_until_the_hold_timeout():
     async with client_of("no leader", hold_s=0.3) as (client, _, flaky):
         with pytest.raises(NoLeader, match="No cluster leader"):
             await client.apply(KvSet("k"))
@@ -105,7 +105,7 @@ async def test_without_a_leader_it_asks_until_the_hold_time_is_over():
         assert isinstance(await client.apply(KvSet("k")), Applied)
 
 
-async def test_it_changes_servers_once_its_server_has_had_no_leader_for_the_hold_time():
+async def test_a_client_changes_servers_after_the_hold_timeout_without_a_leader():
     async with client_of("no leader", "fine", hold_s=0.3) as (client, _, flaky):
         with pytest.raises(NoLeader):
             await client.apply(KvSet("k"))
@@ -113,14 +113,14 @@ async def test_it_changes_servers_once_its_server_has_had_no_leader_for_the_hold
         assert isinstance(await client.apply(KvSet("k")), Applied)
 
 
-async def test_a_server_that_sheds_load_is_not_asked_again():
+async def test_a_call_is_not_retried_at_a_server_that_sheds_load():
     async with client_of("busy", "fine") as (client, _, flaky):
         with pytest.raises(LimitExceeded):
             await client.apply(KvSet("k"))
         assert [len(server.calls) for server in flaky] == [1, 0]
 
 
-async def test_without_servers_the_error_says_so(autojump_clock):
+async def test_the_error_states_that_there_are_no_servers(autojump_clock):
     async with client_of() as (client, _, _):
         with pytest.raises(Unreachable, match="No known Consul servers"):
             await client.read(GetKv("k"), ReadOptions())
@@ -185,7 +185,7 @@ def test_clients_spread_over_the_servers():
     assert firsts == {"s1", "s2", "s3"}
 
 
-def test_a_server_of_another_datacenter_is_none_of_ours():
+def test_a_server_of_another_datacenter_is_ignored():
     assert parse_server(member("s1"), "dc2") is None
 
 
@@ -194,7 +194,7 @@ def test_a_server_of_another_datacenter_is_none_of_ours():
     [{"port": "00001" + "9" * 400}, {"port": "0"}, {"port": "65536"}, {"port": "-1"}, {"port": "٨٣٠٠"},
      {"id": "\x1b[2J"}, {"id": "a/b"}, {"id": ""}, {"id": "i" * 400}],
 )  # fmt: skip
-def test_a_member_whose_tags_make_no_server_is_none_and_nobody_dials_it(tags):
+def test_a_member_with_invalid_server_tags_is_never_dialed(tags):
     rogue = member("rogue")
     rogue = msgspec.structs.replace(rogue, tags={**rogue.tags, **tags})
     servers = ServerList("dc1", random.Random(1))

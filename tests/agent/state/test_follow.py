@@ -67,21 +67,21 @@ async def test_errors_are_retried_with_back_off_and_nothing_is_delivered_twice(a
     assert 100 < len(endless.asked) < 220
 
 
-async def test_first_answer_may_be_stale_where_there_is_no_leader(autojump_clock):
+async def test_the_first_result_may_be_stale_when_there_is_no_leader(autojump_clock):
     backend = Script(NoLeader("x"), 5, NoLeader("x"), 6)
     assert await heard_from(backend, seconds=5) == [5, 6]
     assert backend.asked[:4] == [(0, "default"), (0, "stale"), (5, "default"), (5, "default")]
 
 
-async def test_index_that_goes_backwards_is_news(autojump_clock):
+async def test_an_index_that_goes_backwards_is_a_change(autojump_clock):
     assert await heard_from(Script(50, 7, 8), seconds=5) == [50, 7, 8]
 
 
-async def test_another_answer_with_the_same_index_is_news(autojump_clock):
+async def test_a_different_result_with_the_same_index_is_a_change(autojump_clock):
     assert await heard_from(Script((7, "old cluster"), (7, "new cluster")), seconds=5) == [7, 7]
 
 
-async def test_server_that_does_not_block_is_not_hammered(autojump_clock):
+async def test_a_server_that_does_not_block_is_polled_at_a_limited_rate(autojump_clock):
     backend = Script(5)
     await heard_from(backend, seconds=10)
     assert len(backend.asked) <= 10 / follow_module._BUSY_S + 2

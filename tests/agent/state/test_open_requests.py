@@ -74,7 +74,7 @@ async def test_a_deleted_token_ends_its_requests_within_a_second_and_wakes_no_ot
     assert len(server.requests) == 1000
 
 
-async def test_a_request_whose_rights_change_waits_only_for_the_rest_of_its_time(server, autojump_clock):
+async def test_a_request_whose_permissions_change_waits_only_for_its_remaining_time(server, autojump_clock):
     await server.open("secret")
     await trio.sleep(100)
     server.apply(AclModeSet(AclMode("deny", "allow")))

@@ -98,13 +98,13 @@ CALLS = [
 ]
 
 
-def test_every_call_has_its_rule():
+def test_every_call_has_an_acl_rule():
     judged_by_what_they_carry = {ApplyCall, ReadCall}
     assert _KINDS.keys() - judged_by_what_they_carry == permissions.RULED
 
 
 @pytest.mark.parametrize(("call", "opened_by", "for_agents"), CALLS, ids=lambda one: type(one).__name__)
-def test_each_call_takes_the_stated_right(call, opened_by, for_agents):
+def test_each_call_needs_the_documented_permission(call, opened_by, for_agents):
     store = Store()
     store.agent_tls = AgentTls(required=True, servers_by_token=True)
     store.apply(1, Register(Node("n1", "10.0.0.1")), set())

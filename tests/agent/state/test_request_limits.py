@@ -25,7 +25,7 @@ def refusals(limits: RequestLimits, call: object, times: int) -> list[type[Excep
     return found
 
 
-async def test_a_server_takes_ten_seconds_worth_at_once_and_then_the_rate(autojump_clock):
+async def test_a_server_allows_a_burst_of_ten_seconds_and_then_the_rate(autojump_clock):
     leads = False
     metrics = Metrics(lambda: 0.0)
     limits = RequestLimits(LIMITS, metrics, is_leader=lambda: leads)

@@ -83,7 +83,7 @@ async def test_a_clients_stale_reads_move_from_a_restarted_server_to_one_that_ha
         pytest.param(0, (), 1, 1, id="never with an empty state"),
     ],
 )
-def test_a_server_has_caught_up_when_it_has_applied(stored, commits, last, goal):
+def test_a_server_has_caught_up_once_it_has_applied_the_log(stored, commits, last, goal):
     log = RaftLog(None, [Entry(index, 1, EntryKind.COMMAND, b"") for index in range(1, last + 1)])
     catch_up = CatchUp(stored)
     for commit in commits:

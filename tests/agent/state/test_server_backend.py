@@ -44,7 +44,7 @@ async def test_a_write_at_any_agent_is_read_at_any_other():
                     assert await get(reader, f"k{number}", consistency=consistency) == b"%d" % number
 
 
-async def test_who_leads_and_votes_is_the_same_everywhere():
+async def test_all_agents_report_the_same_leader_and_voters():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         await until(lambda: client.cluster.servers.preferred() is not None)
@@ -59,7 +59,7 @@ async def subscribed(client, query) -> None:
     await client.backend.read(query, StandingRead())
 
 
-async def test_a_blocking_query_wakes_on_a_write_made_elsewhere():
+async def test_a_blocking_query_wakes_on_a_write_at_another_agent():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         await until(lambda: client.cluster.servers.preferred() is not None)
@@ -88,7 +88,7 @@ async def test_a_blocking_query_wakes_on_a_write_made_elsewhere():
             assert seen[0].meta.index > answer.meta.index
 
 
-async def test_a_blocking_query_that_times_out_answers_what_there_is():
+async def test_a_blocking_query_that_times_out_returns_the_current_result():
     async with three_servers() as cluster:
         agent = cluster.followers()[0]
         await agent.write(KvSet("k", b"v"))
@@ -100,7 +100,7 @@ async def test_a_blocking_query_that_times_out_answers_what_there_is():
 READERS = 60  # far more than agents have waiting reads of their own
 
 
-async def test_a_reader_that_goes_away_frees_the_watch_at_the_leader():
+async def test_a_cancelled_reader_frees_the_watch_at_the_leader():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")
         await until(lambda: client.cluster.servers.preferred() is not None)
@@ -157,7 +157,7 @@ async def test_writes_and_blocked_reads_survive_the_death_of_the_leader():
         assert [answer.value.value for answer in seen] == [b"after", b"after"]
 
 
-async def test_without_a_quorum_stale_reads_answer_and_others_say_no_leader(monkeypatch):
+async def test_without_a_quorum_stale_reads_succeed_and_others_report_no_leader(monkeypatch):
     async with three_servers() as cluster:
         leader = cluster.leader()
         await leader.write(KvSet("k", b"v"))
@@ -180,7 +180,7 @@ async def test_without_a_quorum_stale_reads_answer_and_others_say_no_leader(monk
             await survivor.backend.apply(KvSet("k", b"w"))
 
 
-async def test_everything_is_there_after_a_restart_of_all_servers(tmp_path):
+async def test_the_state_survives_a_restart_of_all_servers(tmp_path):
     names = ("s1", "s2", "s3")
     for name in names:
         (tmp_path / name).mkdir()
@@ -201,7 +201,7 @@ async def test_everything_is_there_after_a_restart_of_all_servers(tmp_path):
         assert cluster.leader().cluster.store.cluster_id == cluster_id != ""
 
 
-async def test_nobody_else_writes_what_is_the_leaders_own():
+async def test_only_the_leader_writes_its_internal_commands():
     async with world(expect=1) as cluster:
         await cluster.start_server("s1")
         leader = await cluster.wait_for_leader()
@@ -226,7 +226,7 @@ async def test_only_a_server_reports_a_checksum_even_without_acls():
         assert isinstance(decode_result(report, response), Applied)
 
 
-async def test_raft_messages_of_a_stranger_close_its_connection_and_are_counted():
+async def test_raft_messages_from_an_unknown_peer_close_its_connection_and_are_counted():
     async with world(expect=1) as cluster:
         agent = await cluster.start_server("s1")
         await cluster.wait_for_leader()

@@ -192,7 +192,7 @@ async def test_a_repeated_stale_read_is_served_locally_and_sees_the_agents_own_w
         assert client.backend.read_at_once(GetKv("k"), STALE).value.value == b"new"
 
 
-async def test_a_stale_read_waits_for_the_agents_own_write_instead_of_asking_a_follower(monkeypatch):
+async def test_a_stale_read_waits_for_the_agents_own_write_instead_of_calling_a_follower(monkeypatch):
     monkeypatch.setattr("agent.subscriptions.views.OWN_WRITES_S", 30.0)
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")

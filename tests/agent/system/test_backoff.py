@@ -23,7 +23,7 @@ async def test_each_failure_doubles_the_delay_until_a_success(autojump_clock):
     assert (backoff.failures, trio.current_time()) == (2, 3.0)
 
 
-async def test_an_attempt_that_ran_steadily_starts_the_delays_again(autojump_clock):
+async def test_a_long_lived_attempt_resets_the_backoff(autojump_clock):
     backoff, delays = Backoff(1.0, 60.0, steady_s=10.0), []
     for duration_s in (0, 10, 11, 0):
         started_at = trio.current_time()

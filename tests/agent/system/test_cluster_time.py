@@ -16,7 +16,7 @@ def test_a_clock_that_is_about_right_is_trusted():
         assert (time.ahead_s, time.unix_time_s()) == (0.0, 1000.0)
 
 
-def test_a_clock_that_is_wrong_is_put_right_and_named_once(caplog):
+def test_a_wrong_clock_is_corrected_and_reported_once(caplog):
     caplog.set_level(logging.INFO)
     host_s = 10_000.0
     time = ClusterTime(lambda: host_s, float)
@@ -34,7 +34,7 @@ def test_a_clock_that_is_wrong_is_put_right_and_named_once(caplog):
     assert "72700 s ahead of that of the server" in caplog.messages[-1]
 
 
-def test_a_leader_goes_by_its_own_clock():
+def test_a_leader_uses_its_own_clock():
     time = ClusterTime(lambda: 1000.0)
     time.hear(SERVER, 5000.0)
     time.trust_own()
@@ -51,7 +51,7 @@ def test_a_step_of_the_hosts_clock_has_no_effect_between_updates(step_s):
 
 
 @pytest.mark.parametrize(("step_s", "believed_s"), [(-7200.0, 0.0), (7200.0, 7200.0)])
-def test_long_after_the_last_update_only_a_step_forward_is_believed(step_s, believed_s):
+def test_long_after_the_last_update_only_a_forward_step_is_trusted(step_s, believed_s):
     host_s, uptime_s, passed_s = 10_000.0, 5.0, HOLD_S + 1
     time = ClusterTime(lambda: host_s, lambda: uptime_s)
     time.hear(SERVER, host_s)

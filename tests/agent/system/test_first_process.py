@@ -47,7 +47,7 @@ def in_container(*arguments: str, script: str = SCRIPT) -> subprocess.Popen:
 
 
 @needs_namespaces
-def test_orphans_are_buried_and_signals_passed_on():
+def test_orphans_are_reaped_and_signals_forwarded():
     with in_container() as container:
         assert container.stdout.readline() == "True\n"
         os.kill(int(Path(f"/proc/{container.pid}/task/{container.pid}/children").read_text()), signal.SIGTERM)
@@ -55,13 +55,13 @@ def test_orphans_are_buried_and_signals_passed_on():
 
 
 @needs_namespaces
-def test_a_signal_that_ends_the_agent_is_told_as_shells_do():
+def test_a_fatal_signal_gives_the_shells_exit_status():
     with in_container(str(int(signal.SIGKILL))) as container:
         assert container.wait(60) == 128 + 9
 
 
 @needs_namespaces
-def test_an_agent_that_was_killed_is_started_again_beside_its_workers_but_not_again_and_again():
+def test_a_killed_agent_is_restarted_beside_its_workers_a_limited_number_of_times():
     with in_container(script=KILLED_SCRIPT) as container:
         assert container.wait(60) == 128 + 9
         assert container.stdout.read() == "0\n1\n"

@@ -19,7 +19,7 @@ class Knot:
         self.itself = self
 
 
-def test_new_garbage_is_found_at_once_and_old_garbage_when_memory_grows():
+def test_young_garbage_is_collected_immediately_and_old_garbage_when_memory_grows():
     memory = SMALL_BLOCKS
     with survivors_spared(lambda: memory):
         old = Knot()

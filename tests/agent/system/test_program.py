@@ -28,13 +28,13 @@ def run(command, folder, **environment):
 
 
 @pytest.mark.parametrize("path", ["", ".", "{folder}"])
-def test_a_worker_starts_where_others_have_an_agent_and_a_mesh(theirs, path):
+def test_a_worker_starts_in_a_folder_with_other_packages_named_agent_and_mesh(theirs, path):
     command = program.command("agent.dataplane.worker", "--control")
     ended = run(command, theirs, PYTHONPATH=path.format(folder=theirs))
     assert ended.stderr == "unknown or incomplete option --control\n"
 
 
-def test_a_process_runs_the_files_of_the_one_that_starts_it(theirs):
+def test_a_child_process_runs_the_same_sources_as_its_parent(theirs):
     copy = theirs / "copy"
     for package in ("agent", "agent/system", "mesh"):
         (copy / package).mkdir(parents=True)

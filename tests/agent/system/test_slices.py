@@ -91,7 +91,7 @@ async def test_another_request_takes_over_from_a_cancelled_one(autojump_clock, n
     assert await shared.result("key", compute) == "done"
 
 
-async def test_an_error_is_not_kept():
+async def test_an_error_is_not_cached():
     shared = SharedWork()
 
     async def fail():

@@ -5,7 +5,7 @@ import trio
 from agent.system.turn import TURN_S, Turn
 
 
-async def test_others_go_on_whenever_a_turn_has_lasted_long_enough(mock_clock, nursery):
+async def test_a_long_turn_yields_to_other_tasks(mock_clock, nursery):
     seen = []
 
     async def other():

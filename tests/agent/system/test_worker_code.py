@@ -32,7 +32,7 @@ def test_changed_code_has_another_digest(tree, changed):
     assert worker_code() != before
 
 
-def test_all_that_a_worker_runs_is_in_its_digest():
+def test_the_digest_covers_all_code_that_a_worker_runs():
     show = (
         "import sys, agent.dataplane.worker; print(*(m.__file__ for n, m in sys.modules.items() if n[:6] == 'agent.'))"
     )

@@ -39,7 +39,7 @@ def count_some(metrics: Metrics) -> None:
           "consul.api.http:0.25|ms|#team:web,x,method:GET,path:v1_x"]),
     ],
 )  # fmt: skip
-async def test_packets_have_the_collectors_form(autojump_clock, nursery, protocol, options, lines):
+async def test_packets_have_the_collectors_format(autojump_clock, nursery, protocol, options, lines):
     metrics = some_metrics()
     with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as collector:
         await collector.bind(("127.0.0.1", 0))
@@ -56,7 +56,7 @@ async def test_packets_have_the_collectors_form(autojump_clock, nursery, protoco
         assert all(packet.endswith(b"\n") for packet in packets)
 
 
-async def test_collectors_come_and_go_by_themselves():
+async def test_collectors_are_added_and_removed_independently():
     metrics = some_metrics()
     with metrics.tapped(1) as first:
         with metrics.tapped(1):
@@ -65,7 +65,7 @@ async def test_collectors_come_and_go_by_themselves():
         assert len(first) == 1
 
 
-async def test_a_stream_begins_anew_when_its_collector_is_back(autojump_clock, nursery, caplog, monkeypatch):
+async def test_a_stream_reconnects_when_its_collector_is_back(autojump_clock, nursery, caplog, monkeypatch):
     monkeypatch.setattr(senders, "EVENTS_MAX", 10)
     metrics = some_metrics()
     listener = await trio.open_tcp_listeners(0, host="127.0.0.1")

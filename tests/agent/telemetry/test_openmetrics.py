@@ -16,7 +16,7 @@ mesh_tcp_protocols_total{protocol="a b"} 1
 """
 
 
-def test_counters_have_the_type_that_their_names_allow_and_buckets_their_examples():
+def test_counters_get_a_type_that_fits_their_name_and_buckets_get_exemplars():
     examples = {'envoy_rq_time_bucket{le="+Inf"}': (TRACE, 7.25, 1700000000.5), "gone": ("cd" * 16, 1.0, 1.0)}
     assert as_openmetrics(TEXT, examples).splitlines() == [
         "# TYPE envoy_rq_time histogram",
@@ -32,5 +32,5 @@ def test_counters_have_the_type_that_their_names_allow_and_buckets_their_example
     ]
 
 
-def test_nothing_is_a_whole_answer():
+def test_an_empty_exposition_is_valid():
     assert as_openmetrics("", {}) == "# EOF\n"

@@ -46,7 +46,7 @@ def test_json_is_empty_after_a_quiet_interval():
     assert metrics.json_form()["Counters"] == []
 
 
-def test_gauges_are_read_when_shown():
+def test_gauges_are_read_at_scrape_time():
     value = 1.0
     metrics = Metrics(Clock())
     metrics.gauge("consul.raft.leader", lambda: value, node="s1")

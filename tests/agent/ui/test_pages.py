@@ -34,7 +34,7 @@ async def browser(**settings: object):
 
 
 @pytest.mark.parametrize("path", ["/ui/", "/ui/dc1/services/web/topology", "/ui/dc1/kv/a%2Fb/edit?filter=x"])
-async def test_every_path_below_is_the_page_which_knows_what_it_means(path):
+async def test_every_path_below_the_ui_serves_the_page(path):
     async with browser() as client:
         answer = await client.get(path)
         assert answer.status_code == 200
@@ -42,7 +42,7 @@ async def test_every_path_below_is_the_page_which_knows_what_it_means(path):
         assert "<script>" not in answer.text  # whatever the configuration holds
 
 
-async def test_all_that_the_page_loads_is_there_with_its_type_and_lets_nothing_else_in():
+async def test_all_assets_are_served_with_their_type_and_a_strict_content_security_policy():
     async with browser(content_path="/mesh/page/") as client:
         page = (await client.get("/mesh/page/")).text
         for path in re.findall('(?:src|href)="([^"]+)"', page):
@@ -52,12 +52,12 @@ async def test_all_that_the_page_loads_is_there_with_its_type_and_lets_nothing_e
             assert "default-src 'none'; script-src 'self'" in answer.headers["content-security-policy"]
 
 
-async def test_a_file_of_another_version_is_missing_and_never_the_page():
+async def test_an_asset_of_another_version_is_404():
     async with browser() as client:
         assert (await client.get("/ui/assets/0123456789abcdef/main.js")).status_code == 404
 
 
-async def test_only_the_page_is_asked_for_again_and_sent_only_when_it_is_another():
+async def test_only_the_page_is_revalidated_and_it_is_sent_only_if_changed():
     async with browser() as client:
         first = await client.get("/ui/")
         again = await client.get("/ui/dc1/nodes", headers={"If-None-Match": first.headers["etag"]})
@@ -67,7 +67,7 @@ async def test_only_the_page_is_asked_for_again_and_sent_only_when_it_is_another
         assert "immutable" in script.headers["cache-control"]
 
 
-async def test_browsers_are_led_to_the_page_and_probes_are_answered():
+async def test_browsers_are_redirected_to_the_web_ui_and_probes_get_a_response():
     async with browser() as client:
         led = await client.get("/", headers={"Accept": "text/html,*/*"})
         assert (led.status_code, led.headers["location"]) == (302, "/ui/")

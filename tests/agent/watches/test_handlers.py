@@ -36,7 +36,7 @@ def watch(*args, **fields):
     return watch_definition({"type": "nodes", "args": list(args), **fields})
 
 
-async def test_a_handler_hears_each_change_once_with_its_index(tmp_path, nursery):
+async def test_a_handler_receives_each_change_once_with_its_index(tmp_path, nursery):
     told = tmp_path / "told"
     script = f'echo "$CONSUL_INDEX $(cat)" >> {told}'
     answers = Answers(["a"], ["a"], ["b"])
@@ -65,7 +65,7 @@ async def test_a_reload_ends_a_watch_with_its_handler_and_leaves_the_others_alon
     assert len(answers.queries) == 3
 
 
-async def test_a_handler_that_fails_is_told_of_the_next_change(caplog, nursery):
+async def test_a_failed_handler_still_receives_the_next_change(caplog, nursery):
     answers = Answers(["a"], ["b"])
     with caplog.at_level(logging.WARNING, "mesh.watches"):
         nursery.start_soon(WatchHandlers(answers.get, [watch("/bin/sh", "-c", "echo why; exit 3")]).run)
@@ -75,7 +75,7 @@ async def test_a_handler_that_fails_is_told_of_the_next_change(caplog, nursery):
     ] * 2
 
 
-def test_an_index_that_went_back_is_asked_for_anew():
+def test_an_index_that_went_backwards_resets_the_query():
     progress = Progress(view_of("nodes", {}))
     for index, asked in ((9, 9), (4, 0), (4, 4)):
         progress.hear([], {"X-Consul-Index": str(index)})
@@ -95,7 +95,7 @@ def test_an_index_that_went_back_is_asked_for_anew():
         ({"type": "nodes", "http_handler_config": {"path": "x"}}, "not an http or https URL"),
     ],
 )
-def test_a_watch_that_makes_no_sense_is_refused(body, problem):
+def test_an_invalid_watch_is_rejected(body, problem):
     with pytest.raises((InvalidRequest, MalformedJson), match=problem):
         watch_definition(body)
 

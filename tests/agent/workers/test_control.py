@@ -96,7 +96,7 @@ async def test_late_reply_is_dropped_and_the_connection_stays_usable(pair):
 
 
 @pytest.mark.parametrize("data", [b"\xff\xff\xff\xff", b"\0\0\0\1\xc1", frame(Ack(1)), b"\0\0\0\5\x01", b""])
-async def test_bytes_that_are_no_reply_end_the_connection(pair, data):
+async def test_bytes_that_are_not_a_reply_end_the_connection(pair, data):
     client, worker = pair
     await worker.send_all(data)
     await worker.aclose()

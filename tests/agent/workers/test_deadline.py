@@ -7,7 +7,7 @@ import trio
 from agent.workers.deadline import STARVED_S_MAX, Deadline, processor_wait_s
 
 
-async def test_time_without_a_processor_does_not_count(autojump_clock):
+async def test_time_spent_waiting_for_a_cpu_does_not_count(autojump_clock):
     waited_s = 100.0
     deadline = Deadline(1, 5.0, lambda _: waited_s)
     await trio.sleep(4)
@@ -20,6 +20,6 @@ async def test_time_without_a_processor_does_not_count(autojump_clock):
     assert deadline.left_s() == STARVED_S_MAX - 2
 
 
-def test_the_system_says_how_long_a_process_waited():
+def test_the_kernel_reports_how_long_a_process_waited_for_a_cpu():
     assert processor_wait_s(os.getpid()) > 0
     assert processor_wait_s(2**30) == 0

@@ -43,7 +43,7 @@ async def agent(board: EdgeBoard, node: str, seen: tuple[ObservedListener, ...],
         call = EdgesPollCall(node, question.question, seen if question.question else ())
 
 
-async def test_every_agent_is_asked_and_instances_count_together(autojump_clock, nursery):
+async def test_every_agent_is_queried_and_instances_are_summed(autojump_clock, nursery):
     board, asked = EdgeBoard(), []
     for node, seen in (("c1", saw("api", 1)), ("c2", saw("api", 2)), ("s1", ())):
         nursery.start_soon(agent, board, node, seen, asked)
@@ -56,7 +56,7 @@ async def test_every_agent_is_asked_and_instances_count_together(autojump_clock,
     assert asked == [60.0] * 3 + [900.0] * 3
 
 
-async def test_who_does_not_answer_in_time_is_named(autojump_clock, nursery):
+async def test_an_agent_that_does_not_respond_in_time_is_named(autojump_clock, nursery):
     board = EdgeBoard()
     nursery.start_soon(agent, board, "c1", saw("api", 1), [])
     await trio.testing.wait_all_tasks_blocked()
@@ -76,7 +76,7 @@ async def test_an_agent_that_fails_meanwhile_is_no_longer_waited_for(autojump_cl
     assert trio.current_time() < started + 1.2
 
 
-async def test_an_agent_that_comes_during_the_question_is_asked_too(autojump_clock, nursery):
+async def test_an_agent_that_joins_during_a_query_is_queried_too(autojump_clock, nursery):
     board = EdgeBoard()
     results = []
 
@@ -90,7 +90,7 @@ async def test_an_agent_that_comes_during_the_question_is_asked_too(autojump_clo
     assert results == [EdgesGathered(saw("api", 5), ("late",), ())]
 
 
-async def test_a_late_answer_to_an_old_question_is_none_to_the_next(autojump_clock, nursery):
+async def test_a_late_response_to_an_old_query_is_not_used_for_the_next(autojump_clock, nursery):
     board = EdgeBoard()
     await board.gather(EdgesGatherCall(60.0), lambda: ["c1"])  # nobody answers
     nursery.start_soon(partial(board.poll, EdgesPollCall("c1", 1, saw("api", 99))))
@@ -99,7 +99,7 @@ async def test_a_late_answer_to_an_old_question_is_none_to_the_next(autojump_clo
     assert gathered == EdgesGathered((), (), ("c1",))
 
 
-async def test_an_open_call_ends_by_itself_with_no_question(autojump_clock):
+async def test_a_poll_times_out_when_there_is_no_query(autojump_clock):
     started = trio.current_time()
     assert await EdgeBoard().poll(EdgesPollCall("c1")) == EdgesAsked(0, 0.0)
     assert trio.current_time() == started + POLL_S
@@ -144,7 +144,7 @@ async def test_a_large_cluster_has_longer_to_respond_and_is_queried_less_often(a
     assert not (await board.gather(call, lambda: nodes)).answered
 
 
-async def test_a_server_that_no_longer_leads_sends_everybody_away(autojump_clock):
+async def test_a_deposed_leader_ends_all_polls(autojump_clock):
     board = EdgeBoard()
     failures = []
 
@@ -161,7 +161,7 @@ async def test_a_server_that_no_longer_leads_sends_everybody_away(autojump_clock
     assert len(failures) == 1
 
 
-async def test_questions_wait_for_each_other_up_to_a_limit(autojump_clock):
+async def test_concurrent_queries_queue_up_to_a_limit(autojump_clock):
     board, refused = EdgeBoard(), []
 
     async def gather():
@@ -215,7 +215,7 @@ class Supervisor:
         self.workers = workers
 
 
-async def test_what_several_workers_saw_is_one_answer(autojump_clock):
+async def test_the_observations_of_several_workers_are_merged(autojump_clock):
     memory = TrafficMemory(Supervisor(Worker(1, saw("api", 1)), Worker(2, saw("api", 2)), Worker(3, None)))
     assert await memory.observed(60.0) == saw("api", 3)
     with pytest.raises(Unreachable):
@@ -225,7 +225,7 @@ async def test_what_several_workers_saw_is_one_answer(autojump_clock):
     assert await TrafficMemory(Supervisor(old)).observed(60.0) == ()
 
 
-async def test_what_a_worker_saw_outlives_it_for_as_long_as_it_matters(autojump_clock, nursery):
+async def test_a_workers_observations_outlive_it_for_their_window(autojump_clock, nursery):
     supervisor = Supervisor(Worker(1, saw("api", 5)))
     memory = TrafficMemory(supervisor)
     nursery.start_soon(memory.run)
@@ -238,7 +238,7 @@ async def test_what_a_worker_saw_outlives_it_for_as_long_as_it_matters(autojump_
     assert (await memory.observed(3600.0))[0].edges == saw("api", 1)[0].edges
 
 
-async def test_an_answer_is_bounded_and_says_what_it_leaves_out(autojump_clock):
+async def test_a_response_is_bounded_and_reports_what_it_omits(autojump_clock):
     edges = tuple(Edge("web", "GET", f"/{number}", number + 1, 0) for number in range(15_000))
     seen = tuple(ObservedListener(name, True, 60.0, edges) for name in ("a", "b"))
     answer = await TrafficMemory(Supervisor(Worker(1, seen))).observed(60.0)
@@ -247,7 +247,7 @@ async def test_an_answer_is_bounded_and_says_what_it_leaves_out(autojump_clock):
     assert len(CALLS.encode(EdgesPollCall("c1", 1, answer))) < CALL_BYTES_MAX
 
 
-async def test_an_agent_answers_what_it_was_asked_and_outlives_failures(autojump_clock, nursery):
+async def test_an_agent_responds_to_queries_and_survives_failures(autojump_clock, nursery):
     polls = Polls()
     polls.script.append(EdgesAsked(4, 0.0, "api"))
     reporter = EdgeReporter(polls, TrafficMemory(Supervisor()), Views(), signals, random.Random(1), node="c1")
@@ -299,7 +299,7 @@ def request(path: str) -> TapRecord:
     )
 
 
-async def test_every_agent_is_asked_how_a_service_answers(autojump_clock, nursery):
+async def test_every_agent_is_queried_for_a_services_responses(autojump_clock, nursery):
     board = EdgeBoard()
 
     async def answer(node: str) -> None:
@@ -314,7 +314,7 @@ async def test_every_agent_is_asked_how_a_service_answers(autojump_clock, nurser
     assert gathered.reports == (TargetReport("c1", "web", "api", 7), TargetReport("c2", "web", "api", 7))
 
 
-async def test_every_agent_shows_its_requests_as_far_as_there_is_room(autojump_clock, nursery):
+async def test_every_agent_returns_its_requests_up_to_the_limit(autojump_clock, nursery):
     board = EdgeBoard()
     for node in ("c1", "c2"):
         polls = types.SimpleNamespace(poll_edges=board.poll)
@@ -333,7 +333,7 @@ async def test_every_agent_shows_its_requests_as_far_as_there_is_room(autojump_c
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_calls_and_answers_survive_the_wire(seed):
+def test_calls_and_responses_survive_the_wire(seed):
     call = EdgesPollCall("c1", seed, saw("api", seed), forwarded=bool(seed))
     assert CALLS.decode(CALLS.encode(call)) == call
     call, gathered = EdgesGatherCall(60.0), EdgesGathered(saw("api", seed), ("a",), ("b",))
@@ -344,7 +344,7 @@ def signals(asked: SignalsAsked) -> Signals:
     return Signals((EdgeSignals("web", "api", "http", 1.0, Counts(int(asked.window_s))),))
 
 
-async def test_many_who_want_the_signals_share_one_question(autojump_clock, nursery):
+async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_clock, nursery):
     board, asked = EdgeBoard(), []
 
     async def new_agent(node: str) -> None:

@@ -10,7 +10,7 @@ from mesh.errors import ConfigError
 from tests.support.host.needs import needs
 
 
-def test_directory_that_was_opened_to_others_is_closed_again(tmp_path):
+def test_a_directory_with_loose_permissions_is_made_private_again(tmp_path):
     (tmp_path / "workers").mkdir()
     (tmp_path / "workers").chmod(0o2770)  # as Kubernetes does to volumes with an fsGroup
     WorkerDirectory(tmp_path)

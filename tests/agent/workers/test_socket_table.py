@@ -13,7 +13,7 @@ from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 
 
-def test_sockets_of_one_address_stand_alongside_and_not_beside_a_stranger():
+def test_sockets_can_share_an_address_with_each_other_but_not_with_another_program():
     address = loopback_address()
     keys = [ListenerKey(address, port) for port in (7001, 7002)]
     table = SocketTable(3)
@@ -36,7 +36,7 @@ def congestion_control(sock):
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0")
 
 
-def test_loopback_alone_goes_without_the_congestion_control_of_the_host():
+def test_only_loopback_sockets_override_the_hosts_congestion_control():
     with listen(ListenerKey(loopback_address(), 7001)) as listener, dial_socket("127.0.0.1") as dialed:
         dialed.connect_ex(listener.getsockname())
         listener.settimeout(DEADLINE_S)

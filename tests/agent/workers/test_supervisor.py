@@ -74,7 +74,7 @@ async def test_worker_starts_with_the_first_configuration_and_is_fed_by_acknowle
     await supervisor.configure(EMPTY)  # the refusal broke nothing
 
 
-async def test_worker_that_dies_is_replaced_and_told_the_last_accepted_configuration(tmp_path, nursery, reaper):
+async def test_a_dead_worker_is_replaced_and_gets_the_last_accepted_configuration(tmp_path, nursery, reaper):
     supervisor = new(tmp_path)
     await nursery.start(supervisor.run)
     changes = []
@@ -95,7 +95,7 @@ async def test_worker_that_dies_is_replaced_and_told_the_last_accepted_configura
     await stream.aclose()
 
 
-async def test_a_port_moves_from_sidecar_to_sidecar_and_is_free_when_none_wants_it(tmp_path, nursery, reaper):
+async def test_a_port_moves_between_sidecars_and_is_released_when_unused(tmp_path, nursery, reaper):
     supervisor = new(tmp_path, workers=2)
     await nursery.start(supervisor.run)
     address, authority = loopback_address(), Authority()
@@ -150,7 +150,7 @@ async def test_worker_outlives_its_agent_and_the_next_agent_takes_it_over(tmp_pa
         await gone(pid)
 
 
-async def test_worker_that_no_agent_can_find_any_more_ends(tmp_path, reaper):
+async def test_a_worker_exits_when_its_control_socket_is_gone(tmp_path, reaper):
     async with trio.open_nursery() as agent:
         supervisor = new(tmp_path)
         await agent.start(supervisor.run)
@@ -164,7 +164,7 @@ async def test_worker_that_no_agent_can_find_any_more_ends(tmp_path, reaper):
     await gone(pid)
 
 
-async def test_deleted_directory_of_the_workers_is_made_again_for_others_that_the_next_agent_finds(
+async def test_a_deleted_worker_directory_is_recreated_for_replacements_that_the_next_agent_finds(
     tmp_path, nursery, reaper, monkeypatch
 ):
     monkeypatch.setattr(supervisor_module, "FILES_INTERVAL_S", 0.1)
@@ -186,7 +186,7 @@ async def test_deleted_directory_of_the_workers_is_made_again_for_others_that_th
         reaper.append(supervisor.pid)
 
 
-async def test_worker_that_no_agent_can_find_leaves_the_socket_of_the_next_one_alone(tmp_path, nursery, reaper):
+async def test_an_orphaned_worker_leaves_its_successors_socket_alone(tmp_path, nursery, reaper):
     async with trio.open_nursery() as agent:
         first, second = new(tmp_path), new(tmp_path)
         await agent.start(first.run)
@@ -205,9 +205,7 @@ async def test_worker_that_no_agent_can_find_leaves_the_socket_of_the_next_one_a
     assert (tmp_path / "workers" / "1.sock").is_socket()
 
 
-async def test_worker_of_another_build_serves_until_there_is_one_of_ours_to_serve(
-    tmp_path, nursery, reaper, monkeypatch
-):
+async def test_a_worker_of_another_build_serves_until_it_is_replaced(tmp_path, nursery, reaper, monkeypatch):
     address = loopback_address()
     config = Authority().two_hops(outbound_port=9191, inbound_port=21000, app_port=8080, address=address, version=0)
     async with trio.open_nursery() as agent:

@@ -164,7 +164,7 @@ def test_taking_the_id_of_another_node_needs_permission_on_both(verb):
         ("_service_maintenance:w1", "", False),
     ],
 )
-def test_a_reserved_check_id_is_only_for_what_it_stands_for(check_id, service_id, is_valid):
+def test_a_reserved_check_id_is_allowed_only_for_its_purpose(check_id, service_id, is_valid):
     check = Check("n1", check_id, "c", service_id=service_id)
     for command in (c.Register(N1, None, (check,)), txn(CheckOperation("set", check))):
         assert is_logged(filled(), ALL_RIGHTS, command) == is_valid
@@ -183,7 +183,7 @@ def test_the_servers_service_keeps_its_id_and_needs_operator_write():
 # -- prepared queries
 
 
-def test_a_template_needs_permission_on_every_name_that_it_answers_for():
+def test_a_template_needs_permission_on_every_name_that_it_matches():
     template = c.PreparedQuerySet(query(name="D", template=Template("name_prefix_match")))
     assert not may(Store(), rights("query:write:d"), template)
     assert not may(Store(), rights("query:write:d*", "query:read:db"), template)

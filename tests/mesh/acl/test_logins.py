@@ -46,7 +46,7 @@ def given(*rules, who=ANN):
     return bound(rules, who, policies=policies, roles=roles, datacenter="dc1")
 
 
-def test_what_rules_give_adds_up():
+def test_the_grants_of_binding_rules_add_up():
     found = given(
         rule("policy", "${value.team}"),
         rule("role", "shop"),
@@ -65,11 +65,11 @@ def test_what_rules_give_adds_up():
 
 
 @pytest.mark.parametrize("team", ["../x", "A B", "", "a" * 300])
-def test_a_claim_that_is_no_name_binds_nothing(team):
+def test_a_claim_that_is_not_a_valid_name_binds_nothing(team):
     assert given(rule("service", "${value.team}"), who=Identity({"value.team": team})) is None
 
 
-def test_who_no_rule_fits_gets_nothing():
+def test_a_login_that_matches_no_rule_is_denied():
     assert given() is None
     assert given(rule("role", "unknown"), rule("policy", "unknown"), rule("service", "${value.missing}")) is None
     assert given(rule("role", "shop", '"admins" in list.groups')) is None
@@ -96,7 +96,7 @@ def test_claims_are_found_by_name_and_by_pointer():
         ({"exp": 5000}, "NotBeforeLeeway applies"),
     ],
 )
-def test_a_token_needs_times(claims, problem):
+def test_a_jwt_needs_time_claims(claims, problem):
     method = jwt_method(METHOD)
     if not problem:
         check_times(method, claims, 1000)
@@ -105,7 +105,7 @@ def test_a_token_needs_times(claims, problem):
         check_times(method, claims, 1000)
 
 
-def test_a_rule_with_a_field_that_the_method_has_not_is_refused():
+def test_a_rule_with_a_field_that_the_method_lacks_is_rejected():
     check_rule(rule("service", "${value.team}", 'value.team == "a" and "b" in list.groups'), METHOD)
     check_rule(rule("service", "a", 'value.other == "a" and "b" in list.others'), METHOD)
     with pytest.raises(ConfigError, match=r"corp has no field .*; its fields are: "):
@@ -116,7 +116,7 @@ def test_a_rule_with_a_field_that_the_method_has_not_is_refused():
     check_rule(rule("service", "${serviceaccount.name}", 'serviceaccount.namespace == "shop"'), kubernetes)
 
 
-def test_names_are_filled_in():
+def test_bind_names_are_interpolated():
     assert filled_in("${serviceaccount.namespace}-${serviceaccount.name}", service_account("a", "b", "")) == "a-b"
 
 

@@ -21,7 +21,7 @@ def rights(*rules: tuple, **options) -> Rights:
     return Rights(made, **options)
 
 
-def test_an_exact_rule_beats_the_prefix_it_is_in():
+def test_an_exact_rule_wins_over_a_matching_prefix():
     mine = rights(("key", "a/*", "deny"), ("key", "a/b", "write"))
     assert mine.allows("key", "write", "a/b")
     assert not mine.allows("key", "read", "a/c")
@@ -57,7 +57,7 @@ def test_write_includes_list_and_list_includes_read():
     assert [mine.allows("key", access, "ab") for access in ("read", "list", "write")] == [True, True, False]
 
 
-def test_a_service_gives_its_intentions_to_read_and_never_to_write():
+def test_a_service_rule_grants_intention_read_but_never_write():
     mine = rights(("service", "*", "read"), ("intention", "*", "write"), ("service", "web", "write"))
     assert mine.allows("intention", "write", "db")
     assert mine.allows("intention", "read", "web")
@@ -65,7 +65,7 @@ def test_a_service_gives_its_intentions_to_read_and_never_to_write():
     assert not rights(("service", "web", "deny"), default="allow").allows("intention", "read", "web")
 
 
-def test_an_intention_for_all_is_read_with_a_right_on_one_and_written_with_a_right_on_all():
+def test_a_wildcard_intention_is_read_with_any_permission_and_written_with_permission_on_all():
     one = rights(("service", "web", "write"), ("intention", "web", "write"))
     assert one.allows("intention", "read", "*")
     assert not one.allows("intention", "write", "*")
@@ -74,21 +74,21 @@ def test_an_intention_for_all_is_read_with_a_right_on_one_and_written_with_a_rig
     assert rights(("intention", "*", "write")).allows("intention", "write", "*")
 
 
-def test_operator_stands_in_for_mesh_and_peering_without_rules():
+def test_operator_is_the_fallback_for_mesh_and_peering_permissions():
     mine = rights(("operator", "", "write"), ("mesh", "", "read"))
     assert mine.allows("peering", "write")
     assert mine.allows("mesh", "read")
     assert not mine.allows("mesh", "write")
 
 
-def test_no_default_gives_rights_on_tokens():
+def test_no_default_policy_grants_acl_permissions():
     assert not rights(default="allow").allows("acl", "read")
     assert rights(default="allow").allows("operator", "write")
     assert all(ALL_RIGHTS.allows(resource, "write", "any") for resource in RESOURCES)
     assert all(ALL_RIGHTS.allows_all(resource, "write") for resource in RESOURCES)
 
 
-def test_a_tree_is_written_with_write_on_all_that_may_be_in_it():
+def test_writing_a_tree_needs_write_on_every_possible_key_in_it():
     mine = rights(("key", "a/*", "write"), ("key", "a/b/c", "read"))
     assert mine.allows_tree("a/x")
     assert not mine.allows_tree("a/")
@@ -98,7 +98,7 @@ def test_a_tree_is_written_with_write_on_all_that_may_be_in_it():
     assert mine.allows_any("key", "write")
 
 
-def test_a_denial_is_in_the_words_that_clients_look_for():
+def test_a_denial_has_the_text_that_clients_match():
     accessor = "6a121b2c-0000-4000-8000-000000000001"
     mine = rights(accessor=accessor)
     with pytest.raises(PermissionDenied) as caught:
@@ -141,7 +141,7 @@ def naive(rules: list[Rule], default: str, resource: str, name: str) -> int:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_rights_agree_with_a_naive_reading(seed):
+def test_the_authorizer_agrees_with_a_naive_implementation(seed):
     chance = random.Random(seed)
     names = ["", "a", "aa", "ab", "aab", "b", "ba", "é"]
     rules = []

@@ -45,20 +45,20 @@ def test_every_command_query_and_kind_has_its_rule():
     assert {*CONFIG_KINDS, RESOURCE} == set(entries._READ)
 
 
-def test_an_id_that_another_service_had_takes_rights_on_both():
+def test_taking_another_services_id_needs_permission_on_both():
     store = store_with(WEB)
     taken = Register(Node("n1", "10.0.0.1"), Service("db", "w1"))
     assert not may(store, rights("service:write:db"), taken)
     assert may(store, rights("service:write:db", "service:write:web"), taken)
 
 
-def test_a_proxy_takes_a_right_on_what_it_stands_before():
+def test_a_proxy_needs_permission_on_its_destination_service():
     store = store_with(WEB, Register(Node("n2", "10.0.0.2")))
     assert not may(store, rights("service:write:web-sidecar-proxy"), PROXY)
     assert may(store, rights("service:write:web*"), PROXY)
 
 
-def test_a_service_needs_no_right_on_its_node_unless_that_changes():
+def test_a_service_needs_no_permission_on_its_node_unless_that_changes():
     store = store_with(WEB)
     moved = Register(Node("n1", "10.0.0.9"), Service("web", "w2"))
     assert may(store, rights("service:write:web"), Register(Node("n1", "10.0.0.1"), Service("web", "w2")))
@@ -66,7 +66,7 @@ def test_a_service_needs_no_right_on_its_node_unless_that_changes():
     assert may(store, rights("service:write:web", "node:write:n1"), moved)
 
 
-def test_an_agent_keeps_and_removes_what_is_on_its_node_and_adds_nothing():
+def test_an_agent_can_keep_and_remove_its_nodes_services_but_add_none():
     store = store_with(WEB, PROXY)
     own, other = agent_rights("n1"), agent_rights("n3")
     again = Register(Node("n1", "10.0.0.1"), Service("web", "w1", port=81))
@@ -78,7 +78,7 @@ def test_an_agent_keeps_and_removes_what_is_on_its_node_and_adds_nothing():
     assert not may(store, other, Deregister("n1", service_id="w1"))
 
 
-def test_an_agent_has_the_identities_of_what_is_on_its_node():
+def test_an_agent_may_obtain_the_identities_of_its_nodes_services():
     store = store_with(WEB, PROXY)
     web = parse_spiffe_id("spiffe://x.consul/ns/default/dc/dc1/svc/web")
     commands.require_identity(store, agent_rights("n1"), web)
@@ -91,7 +91,7 @@ def test_an_agent_has_the_identities_of_what_is_on_its_node():
         commands.require_identity(store, agent_rights("n1"), parse_spiffe_id("spiffe://x.consul/agent/server/dc/dc1"))
 
 
-def test_an_agent_prints_what_a_command_says_and_gives_none():
+def test_an_agent_may_report_remote_exec_output_but_not_start_a_job():
     own = agent_rights("n1")
     assert own.allows("key", "read", "_rexec/s/job")
     assert own.allows("key", "write", "_rexec/s/n1/out/00000")
@@ -107,20 +107,20 @@ def test_an_agent_prints_what_a_command_says_and_gives_none():
     assert not own.allows("key", "read", "app")
 
 
-def test_a_tree_of_keys_goes_as_a_whole_or_not_at_all():
+def test_a_key_tree_is_deleted_whole_or_not_at_all():
     store = store_with(KvSet("a/b"), KvSet("a/c"))
     assert may(store, rights("key:write:a/*"), KvDelete("a/", recurse=True))
     assert not may(store, rights("key:write:a/*", "key:read:a/b"), KvDelete("a/", recurse=True))
 
 
-def test_a_router_takes_a_right_to_read_where_it_leads():
+def test_a_router_needs_read_permission_on_its_destinations():
     body = {"Routes": [{"Destination": {"Service": "db"}}]}
     command = ConfigEntrySet(ConfigEntry("service-router", "web", body))
     assert not may(Store(), rights("service:write:web"), command)
     assert may(Store(), rights("service:write:web", "service:read:db"), command)
 
 
-def test_operations_are_refused_one_by_one():
+def test_transaction_operations_are_denied_one_by_one():
     operations = (KvOperation("set", "a"), KvOperation("set", "b"), KvOperation("get", "c"))
     refused = commands.refused_operations(Store(), rights("key:write:a"), operations)
     assert [error.position for error in refused] == [1]
@@ -128,7 +128,7 @@ def test_operations_are_refused_one_by_one():
     assert not may(Store(), rights("key:write:a"), Transaction(operations))
 
 
-def test_rows_are_left_out_without_a_word():
+def test_unauthorized_rows_are_filtered_silently():
     store = store_with(WEB, DB, PROXY)
     who = rights("service:read:web", "node:read:n1")
     assert list(read(store, who, ListServices())) == ["web"]
@@ -139,7 +139,7 @@ def test_rows_are_left_out_without_a_word():
     assert ([one.service for one in found.services], len(found.checks)) == (["web"], 1)
 
 
-def test_what_is_all_there_is_stays_the_same_object():
+def test_an_unfiltered_result_stays_the_same_object():
     store = store_with(WEB, DB, PROXY)
     who = rights("service:read:*", "node:read:*")
     for query in (ListServices(), ListServiceHealth("web"), ListServiceNodes("web")):
@@ -147,13 +147,13 @@ def test_what_is_all_there_is_stays_the_same_object():
         assert answers.seen(store, who, query, value) is value
 
 
-def test_a_cut_name_is_seen_where_anything_below_it_is():
+def test_a_folder_is_visible_if_any_key_below_it_is():
     store = store_with(KvSet("a/x/1"), KvSet("a/y/1"), KvSet("a/z"))
     assert read(store, rights("key:read:a/x/*"), ListKvKeys("a/", "/")) == ("a/x/",)
     assert read(store, rights("key:read:a/*"), ListKvKeys("a/", "/")) == ("a/x/", "a/y/", "a/z")
 
 
-def test_what_a_transaction_may_not_read_is_not_in_its_answer():
+def test_a_transactions_result_omits_unreadable_rows():
     store = store_with(KvSet("a", b"1"), KvSet("b", b"2"))
     query = ReadTransaction((KvOperation("get", "a"), KvOperation("get", "b")))
     assert [row.kv.key for row in read(store, rights("key:read:b"), query).rows] == ["b"]
@@ -161,7 +161,7 @@ def test_what_a_transaction_may_not_read_is_not_in_its_answer():
     assert [error.position for error in read(store, rights("key:read:b"), checked).errors] == [0]
 
 
-def test_an_entry_is_refused_before_it_is_looked_for():
+def test_an_entry_is_denied_before_it_is_looked_up():
     with pytest.raises(PermissionDenied):
         read(Store(), rights("service:read:db"), GetConfigEntry("service-defaults", "web"))
     assert read(Store(), rights(), GetConfigEntry("proxy-defaults", "global")) is None
@@ -195,7 +195,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", sorted({*CONFIG_KINDS, RESOURCE}))
-def test_each_kind_of_entry_opens_to_the_stated_rights_alone(kind):
+def test_each_kind_of_entry_needs_exactly_the_documented_permissions(kind):
     readers, writers = KINDS.get(kind, MESHS_OWN)
     for word in ONE_RIGHT:
         who = rights(word)
@@ -224,7 +224,7 @@ OPERATIONS = [
 
 
 @pytest.mark.parametrize(("operation", "opened_by"), OPERATIONS, ids=lambda one: getattr(one, "verb", ""))
-def test_each_operation_takes_the_stated_right(operation, opened_by):
+def test_each_operation_needs_the_documented_permission(operation, opened_by):
     store = store_with(WEB, SessionCreate(Session("s1", "n1")))
     passing = {word for word in ONE_RIGHT if not commands.refused_operations(store, rights(word), (operation,))}
     assert passing == opened_by

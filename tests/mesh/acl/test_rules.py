@@ -38,7 +38,7 @@ RULES = {
 
 
 @pytest.mark.parametrize("text", [TEXT, SAME_IN_JSON, "\ufeff" + TEXT.replace("\n", "\r\n")])
-def test_hcl_and_json_say_the_same_however_they_were_saved(text):
+def test_hcl_and_json_give_the_same_rules_in_any_encoding(text):
     assert set(policy_rules(text)) == RULES
 
 
@@ -62,13 +62,13 @@ def test_hcl_and_json_say_the_same_however_they_were_saved(text):
         ("[]", "Failed to parse ACL rules"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_named(text, problem):
+def test_invalid_rules_are_reported(text, problem):
     with pytest.raises(Refused) as caught:
         policy_rules(text)
     assert problem in str(caught.value)
 
 
-def test_what_consul_reads_and_ignores_is_ignored():
+def test_fields_that_consul_ignores_are_ignored():
     assert policy_rules('identity "x" { policy = "write" }\nkey "a" { policy = "read" sentinel { code = "" } }') == (
         Rule("key", "a", False, "read"),
     )
@@ -81,7 +81,7 @@ def test_two_blocks_for_one_name_combine_like_two_policies():
     assert rights.allows("key", "write", "a")
 
 
-def test_a_rule_for_the_empty_name_is_told():
+def test_a_rule_for_the_empty_name_gets_a_warning():
     rules = policy_rules('service "" { policy = "write" }\nkey_prefix "" { policy = "read" }\nacl = "read"')
     assert [text.split(" matches ")[0] for text in odd_rules(rules)] == ['service ""']
 
@@ -107,12 +107,12 @@ def test_rules_survive_being_written_and_read(seed):
     assert set(policy_rules(rules_text(wanted))) == wanted
 
 
-def test_a_right_on_intentions_brings_that_to_read_the_service():
+def test_an_intentions_permission_implies_service_read():
     rule = Rule("intention", "web", False, "write")
     assert set(policy_rules(rules_text([rule]))) == {rule, Rule("service", "web", False, "read")}
 
 
-def test_what_is_built_in_is_what_its_text_says():
+def test_built_in_policies_match_their_text():
     for policy in BUILTIN_POLICIES.values():
         assert set(policy_rules(policy.text)) == set(policy.rules)
     for template in TEMPLATES.values():

@@ -17,7 +17,7 @@ def used(*uses: tuple[str, str, str]) -> Usage:
     return usage
 
 
-def test_everything_but_tokens_passes_and_what_would_not_is_marked():
+def test_warn_mode_allows_all_but_token_operations_and_marks_would_be_denials():
     usage = used(("key", "read", "a/b"), ("key", "read", "a/b"), ("key", "write", "a/b"), ("acl", "read", ""))
     found = [(note.resource, note.access, note.name, note.refused, note.count) for note in usage.notes()]
     assert found == [
@@ -27,7 +27,7 @@ def test_everything_but_tokens_passes_and_what_would_not_is_marked():
     assert usage.recording(ALLOWED).allows_tree("z")
 
 
-def test_names_without_end_are_remembered_as_one():
+def test_unbounded_names_are_recorded_as_one():
     usage = used(*(("key", "read", f"k{number}") for number in range(3 * NAMES_MAX)))
     notes = usage.notes()
     assert len(notes) == NAMES_MAX + 1
@@ -38,7 +38,7 @@ def test_names_without_end_are_remembered_as_one():
     assert len(usage.notes()) == NOTES_MAX
 
 
-def test_the_same_use_at_two_agents_is_one():
+def test_the_same_use_at_two_agents_is_merged():
     usage = used(("key", "read", "a"))
     (note,) = merged((*usage.notes(), *usage.notes()))
     assert note.count == 2
@@ -51,7 +51,7 @@ def suggested(*uses: tuple[str, str, str]) -> set[Rule]:
     return set(rules)
 
 
-def test_the_policy_covers_what_was_done_and_no_other_name():
+def test_the_policy_covers_the_recorded_use_and_no_other_name():
     assert suggested(("service", "write", "web"), ("service", "read", "web"), ("service", "read", "db")) == {
         Rule("service", "web", is_prefix=False, level="write"),
         Rule("service", "db", is_prefix=False, level="read"),
@@ -71,7 +71,7 @@ def test_many_names_become_one_rule_which_weaker_ones_do_not_undo():
     }
 
 
-def test_the_suggestion_is_a_policy():
+def test_the_suggestion_is_a_valid_policy():
     rules = least_rules(used(("key", "write", "a"), ("acl", "read", ""), ("intention", "write", "*")).notes())
     assert 'key "a" {\n  policy = "write"\n}' in rules_text(rules)
     tree = {

@@ -49,7 +49,7 @@ def application_sees(target: str) -> str:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_spelling_of_a_denied_path_gets_in(seed):
+def test_no_spelling_of_a_denied_path_is_allowed(seed):
     rng = random.Random(seed)
     denying = policy(Permission("deny", path=PathMatch("prefix", "/admin")))
     allowing = policy(Permission("allow", path=PathMatch("prefix", "/open")), default_allow=False)
@@ -70,7 +70,7 @@ def test_no_spelling_of_a_denied_path_gets_in(seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_no_spelling_of_a_denied_header_gets_in(seed):
+def test_no_spelling_of_a_denied_header_is_allowed(seed):
     rng = random.Random(seed)
     denying = policy(Permission("deny", headers=(NamedMatch("x-debug", StringMatch("exact", "on")),)))
     for _ in range(VARIANTS // 3):
@@ -94,7 +94,7 @@ def test_no_spelling_of_a_denied_header_gets_in(seed):
     "headers",
     [b"Connection: x-debug\r\nX-Debug: on\r\n", b"Connection: keep-alive, X-Debug\r\nx-debug: on\r\n"],
 )
-def test_a_header_declared_hop_by_hop_is_judged_or_does_not_arrive(headers):
+def test_a_header_declared_hop_by_hop_is_authorized_or_removed(headers):
     denying = policy(Permission("deny", headers=(NamedMatch("x-debug", StringMatch("exact", "on")),)))
     head = receive(b"/", headers)
     assert isinstance(head, RequestHead)

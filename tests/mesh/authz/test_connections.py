@@ -53,7 +53,7 @@ def test_decisions_agree_with_a_naive_oracle(rules: list[Intention], default_all
         assert Policy(source_rules(inbound), default_allow=default_allow).connection(source).allowed is expected
 
 
-def test_every_combination_of_the_four_precedences():
+def test_all_combinations_of_the_four_precedences_are_decided_correctly():
     shapes = (None, "allow", "deny")
     for nine, eight, six, five in product(shapes, repeat=4):
         pairs = (("web", "api", nine), ("*", "api", eight), ("web", "*", six), ("*", "*", five))
@@ -78,7 +78,7 @@ def test_names_are_compared_whole_whatever_their_case():
         assert not authorize(rules, source=source, destination="api", default_allow=False).allowed
 
 
-def test_reasons():
+def test_decisions_state_their_reasons():
     rule = Intention("web", "api", "deny")
     decision = authorize([rule], source="web", destination="api", default_allow=True)
     assert decision.reason == "Matched L4 intention: default/web => default/api (Precedence: 9, Action: DENY)"
@@ -93,6 +93,6 @@ def test_reasons():
     assert (decision.allowed, decision.reason) == (True, "Default behavior configured by ACLs")
 
 
-def test_two_rules_for_one_pair_refuse():
+def test_two_rules_for_one_pair_deny():
     rules = [Intention("web", "api", "allow"), Intention("web", "api", "deny")]
     assert not authorize(rules, source="web", destination="api", default_allow=True).allowed

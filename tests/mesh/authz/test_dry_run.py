@@ -48,7 +48,7 @@ GET_A = Edge("web", "GET", "/a", 10, 0, ("/a",))
         ([], [Intention("cart", "api", "allow")], "none"),
     ],
 )
-def test_each_kind_of_change(current, proposed, expected):
+def test_a_dry_run_reports_each_kind_of_change(current, proposed, expected):
     assert change(GET_A, current, proposed) == expected
 
 
@@ -59,19 +59,19 @@ def test_the_same_rule_changes_nothing_even_where_it_depends_on_headers():
     assert change(GET_A, [rule], [other]) == "may-cut"
 
 
-def test_paths_under_one_template_that_disagree_may_be_cut():
+def test_paths_under_one_template_with_different_verdicts_may_be_denied():
     edge = Edge("web", "GET", "/users/*", 10, 0, ("/users/1", "/users/2"))
     assert change(edge, ALLOW, [l7(permit("allow", PathExact="/users/1"))]) == "may-cut"
     assert change(edge, ALLOW, [l7(permit("allow", PathRegex="/users/[0-9]+"))]) == "none"
 
 
-def test_what_found_no_room_in_the_table_may_be_anything():
+def test_calls_that_overflowed_the_table_have_an_unknown_effect():
     edge = Edge("web", "*", OVERFLOW_PATH, 10, 0)
     assert change(edge, ALLOW, [l7(permit("allow", PathPrefix="/a"))]) == "may-cut"
     assert change(edge, ALLOW, []) == "cut"
 
 
-def test_permissions_cut_a_tcp_service():
+def test_permissions_deny_a_tcp_service():
     edge = Edge("web", "", "", 3, 0)
     assert change(edge, ALLOW, [l7(permit("allow", PathPrefix="/"))], http=False) == "cut"
 
@@ -87,7 +87,7 @@ def test_only_the_named_destinations_are_replaced():
     assert replaced(current, proposed, ["api"]) == [current[1], *proposed]
 
 
-def test_worst_first():
+def test_the_worst_changes_are_listed_first():
     edges = tuple(Edge(source, "GET", "/", count, 0, ("/",)) for source, count in (("a", 1), ("b", 9), ("c", 5)))
     current = [Intention(source, "api", "allow") for source in "ab"]
     judged = judge(
@@ -97,7 +97,7 @@ def test_worst_first():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_is_said_to_be_cut_or_kept_is(seed):
+def test_predicted_denials_and_approvals_are_correct(seed):
     """Random traffic under random rules, then judged under others: a definite answer is never wrong."""
     rng = random.Random(seed)
     for _ in range(10):

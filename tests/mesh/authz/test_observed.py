@@ -99,7 +99,7 @@ def test_a_tcp_service_has_neither_method_nor_path():
     assert table.report(60.0, 2.0)[1] == (Edge("web", "", "", 1, 0),)
 
 
-def test_instances_of_a_service_are_seen_as_one():
+def test_instances_of_a_service_are_merged():
     one = ObservedListener("api", True, 900.0, (Edge("web", "GET", "/a", 1, 2, ("/a",)),), 3)
     two = ObservedListener("api", True, 60.0, (Edge("web", "GET", "/a", 4, 0, ("/a",)), Edge("x", "GET", "/", 1, 0)))
     echo = ObservedListener("echo", False, 5.0, (Edge("web", "", "", 1, 0),))

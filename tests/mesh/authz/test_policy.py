@@ -48,7 +48,7 @@ def test_verdicts_agree_with_a_naive_evaluator(seed):
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
-def test_no_permission_that_holds_means_the_default_and_not_the_next_rule(default_allow):
+def test_without_a_matching_permission_the_default_applies_and_not_the_next_rule(default_allow):
     rules = (
         SourceRule("web", None, (allow(path=under("/a")), deny(path=under("/b")))),
         SourceRule("*", "deny" if default_allow else "allow", precedence=8),
@@ -67,7 +67,7 @@ def test_permissions_are_tried_in_their_order():
         assert compiled.verdict("web", head(path=b"/admin/x")).allowed is expected
 
 
-def test_a_rule_with_permissions_refuses_where_there_are_no_requests():
+def test_a_rule_with_permissions_denies_tcp_connections():
     compiled = policy(SourceRule("web", None, (allow(path=under("/")),)), default_allow=True, http=False)
     verdict = compiled.connection("web")
     assert (verdict.allowed, verdict.rule) == (False, "web=>api needs http")
@@ -104,7 +104,7 @@ def test_a_repeated_header_evades_no_deny_and_earns_no_allow(values):
         ("expect", "100-continue", head(expects_continue=True)),
     ],
 )
-def test_what_a_head_keeps_outside_its_headers_is_decided_on(name, value, request_head):
+def test_fields_stored_outside_the_header_list_are_authorized(name, value, request_head):
     rule = SourceRule("web", None, (deny(headers=(NamedMatch(name, StringMatch("exact", value)),)),))
     assert not policy(rule, default_allow=True).verdict("web", request_head).allowed
     other = RequestHead(b"PUT", b"/", None, b"other", ())
@@ -116,7 +116,7 @@ def test_a_path_in_another_spelling_means_its_canonical_one():
     assert not policy(rule, default_allow=True).verdict("web", head(path=b"/admin/x")).allowed
 
 
-def test_a_rule_that_cannot_be_compiled_refuses():
+def test_a_rule_that_cannot_be_compiled_denies():
     bad = SourceRule("web", None, (allow(path=under("/")), allow(path=PathMatch("regex", "("))))
     compiled = policy(bad, default_allow=True, audit=True)
     assert "is invalid" in compiled.problems[0]
@@ -124,7 +124,7 @@ def test_a_rule_that_cannot_be_compiled_refuses():
     assert (verdict.allowed, verdict.rule) == (False, "web=>api is invalid")
 
 
-def test_audit_lets_in_what_it_would_refuse_and_says_so():
+def test_audit_mode_allows_and_marks_would_be_denials():
     rules = (SourceRule("web", None, (deny(path=under("/admin")),), audit=True), SourceRule("cart", "deny"))
     compiled = policy(*rules)
     refused = compiled.verdict("web", head(path=b"/admin"))
@@ -137,7 +137,7 @@ def test_audit_lets_in_what_it_would_refuse_and_says_so():
     assert whole.verdict("other", head()) == Verdict(allowed=True, rule="", audit_denied=True)
 
 
-def test_names_of_rules_say_which_one_decided():
+def test_a_verdict_names_the_deciding_rule():
     rules = (SourceRule("web", "deny"), SourceRule("*", "allow", precedence=5))
     compiled = policy(*rules)
     assert compiled.verdict("web", head()).details == "rbac_access_denied_matched_policy[web=>api_deny]"
@@ -147,7 +147,7 @@ def test_names_of_rules_say_which_one_decided():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_what_is_foreseen_without_headers_holds_the_verdict_that_comes(seed):
+def test_a_prediction_without_headers_includes_the_actual_verdict(seed):
     rng = random.Random(seed)
     for _ in range(20):
         rules = make_rules(rng)
@@ -188,13 +188,13 @@ def test_callers_without_an_identity_are_only_under_wildcard_rules():
         ({"Action": "allow", "HTTP": {"PathPrefix": "/"}, "JWT": {"Providers": []}}, "JWT is not supported"),
     ],
 )
-def test_permissions_that_say_nothing_or_too_much_are_refused(permission, reason):
+def test_empty_and_oversized_permissions_are_rejected(permission, reason):
     with pytest.raises(Refused) as raised:
         permission_of(permission, "Sources[0].Permissions[0].")
     assert reason in str(raised.value)
     assert str(raised.value).startswith("Sources[0].Permissions[0].")
 
 
-def test_a_stored_rule_that_is_no_longer_understood_refuses():
+def test_a_stored_rule_that_is_no_longer_understood_denies():
     stored = Intention("web", "api", None, ({"Action": "allow", "HTTP": {"PathGlob": "/*"}},))
     assert source_rules([stored]) == (SourceRule("web", "deny"),)

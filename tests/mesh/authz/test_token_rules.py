@@ -38,7 +38,7 @@ def rules_of(body):
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
-def test_what_an_entry_asks_for_holds_for_all_of_its_rules(default_allow):
+def test_an_entrys_jwt_requirement_applies_to_all_its_rules(default_allow):
     path = {"Action": "allow", "HTTP": {"PathPrefix": "/a"}}
     for source in ({"Action": "allow"}, {"Permissions": [path]}):
         rules = rules_of({"JWT": {"Providers": [OKTA]}, "Sources": [{"Name": "web", **source}]})
@@ -53,14 +53,14 @@ def test_what_an_entry_asks_for_holds_for_all_of_its_rules(default_allow):
         assert not verdict(rules, head(b"/a", "other", claims=ANN), default_allow=default_allow).allowed
 
 
-def test_a_token_of_one_of_the_providers_is_enough():
+def test_a_jwt_from_any_one_provider_is_enough():
     rules = rules_of({"JWT": {"Providers": [OKTA, {"Name": "corp"}]}, "Sources": [{"Name": "web", "Action": "allow"}]})
     assert verdict(rules, head(claims=ANN)).allowed
     assert verdict(rules, head(provider="corp", claims={(): "i/bob"})).allowed
     assert verdict(rules, head()).text == "denied: web=>api needs a JWT from okta or corp"
 
 
-def test_a_permission_asks_for_itself():
+def test_a_permission_has_its_own_jwt_requirement():
     admin = {"Action": "allow", "HTTP": {"PathPrefix": "/admin"}, "JWT": {"Providers": [OKTA, {"Name": "corp"}]}}
     others = {"Action": "allow", "HTTP": {"PathPrefix": "/open"}}
     rules = rules_of({"Sources": [{"Name": "web", "Permissions": [admin, others]}]})
@@ -83,12 +83,12 @@ def test_a_permission_asks_for_itself():
         ("okta", "JWT must be an object"),
     ],
 )  # fmt: skip
-def test_what_is_asked_for_must_make_sense(wanted, problem):
+def test_an_invalid_jwt_requirement_is_rejected(wanted, problem):
     with pytest.raises(Refused, match=problem):
         rules_of({"JWT": wanted, "Sources": [{"Name": "web", "Action": "allow"}]})
 
 
-def test_a_sidecar_that_knows_no_tokens_lets_nobody_in():
+def test_a_sidecar_without_jwt_support_denies_all_callers():
     body = {"JWT": {"Providers": [OKTA]}, "Sources": [{"Name": "web", "Action": "allow"}]}
     (rule,) = intentions_of(ConfigEntry("service-intentions", "api", body))
     with pytest.raises(Refused):  # a rule with such a permission denies
@@ -117,7 +117,7 @@ def policies(*specs):
         ({}, [("request.auth.principal", "values", ["https://i/ann"])], True),
     ],
 )
-def test_a_policy_decides_by_who_the_token_is_about(source, when, allowed):
+def test_a_policy_decides_by_the_subject_of_the_jwt(source, when, allowed):
     rule = {"when": [{"key": key, field: values} for key, field, values in when]} if when else {}
     rule |= {"from": [{"source": source}]} if source else {}
     said = {(): "https://i/ann", ("groups",): ("dev", "ops"), ("a", "b"): "1", ("azp",): "app", ("aud",): "api"}

@@ -85,7 +85,7 @@ def test_leaf_carries_what_a_leaf_needs_and_nothing_else():
     check_issued(issued, KEY, identity=WEB_ID, roots_pem=[ROOT.root_cert_pem], now_s=NOW_S)
 
 
-def test_asked_extensions_that_are_harmless_are_not_copied():
+def test_harmless_requested_extensions_are_not_copied():
     issued = sign(csr(uri(), extra=[x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CODE_SIGNING])]))
     leaf = x509.load_pem_x509_certificate(issued.certificate_pem.encode())
     assert ExtendedKeyUsageOID.CODE_SIGNING not in leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -98,7 +98,7 @@ def test_leaf_never_outlives_its_root():
         sign(csr(uri()), not_before_s=ROOT.not_after_s + 1, not_after_s=ROOT.not_after_s + 60)
 
 
-def test_agent_identity_is_signed_and_server_identity_only_where_asked():
+def test_an_agent_identity_is_signed_and_a_server_identity_only_on_request():
     assert sign(create_csr(KEY, agent_spiffe_id(TRUST_DOMAIN, "dc1", "node-1"))).spiffe_id.endswith("/id/node-1")
     server = create_csr(KEY, server_spiffe_id(TRUST_DOMAIN, "dc1"))
     with pytest.raises(Refused, match="not an identity"):
@@ -152,7 +152,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_row_21_request_mutant_is_not_signed(name):
+def test_an_invalid_signing_request_is_not_signed(name):
     with pytest.raises(Refused):
         sign(MUTANTS[name])
 
@@ -170,7 +170,7 @@ UNUSED_BITS_AT = SOUND.index(x509.load_der_x509_csr(SOUND).signature) - 1
 
 @settings(max_examples=400)
 @given(st.integers(0, 2**32))
-def test_mutated_request_is_refused(seed):
+def test_mutated_request_is_rejected(seed):
     rng = random.Random(seed)
     data = bytearray(SOUND)
     position = rng.randrange(len(data))
@@ -182,7 +182,7 @@ def test_mutated_request_is_refused(seed):
         sign(bytes(data))
 
 
-def test_root_without_key_or_with_a_strangers_key_cannot_sign():
+def test_a_root_without_its_own_key_cannot_sign():
     public = CaRoot(**{**{name: getattr(ROOT, name) for name in ROOT.__struct_fields__}, "private_key_pem": ""})
     with pytest.raises(Refused, match="cannot sign"):
         authority.load_signing_key(public)
@@ -197,7 +197,7 @@ def test_root_without_key_or_with_a_strangers_key_cannot_sign():
 # --- the asking side --------------------------------------------------------------------------------------------------
 
 
-def test_service_whose_name_fits_no_spiffe_id_gets_no_request():
+def test_a_service_name_that_fits_no_spiffe_id_gets_no_signing_request():
     with pytest.raises(InvalidIdentity):
         create_csr(KEY, service_spiffe_id(TRUST_DOMAIN, "dc1", "my service"))
 
@@ -215,7 +215,7 @@ def test_renewal_falls_at_a_random_moment_between_60_and_90_percent_of_life():
     assert max(shares) > 0.88
 
 
-def test_renewal_of_an_agent_that_slept_falls_in_what_is_left_and_past_90_percent_at_once():
+def test_a_late_renewal_is_scheduled_in_the_remaining_time_or_immediately_past_90_percent():
     issued = issue(ROOT, KEY)
     life_s = issued.valid_before_s - issued.valid_after_s
     at_80 = issued.valid_after_s + 0.8 * life_s
@@ -241,7 +241,7 @@ def test_issued_leaf_of_another_key_identity_or_root_is_not_taken():
         check_issued(issued, KEY, **{**arguments, "now_s": issued.valid_before_s + 1})
 
 
-def test_row_15_rotated_out_root_verifies_no_leaf_and_kept_root_still_does():
+def test_rotated_out_root_verifies_no_leaf_and_kept_root_still_does():
     old, new = new_root(seed=1), new_root(seed=2)
     chain = pem_to_der(issue(old, KEY).certificate_pem)
     verify_chain(chain, [*pem_to_der(new.root_cert_pem), *pem_to_der(old.root_cert_pem)], now_s=NOW_S)
@@ -249,7 +249,7 @@ def test_row_15_rotated_out_root_verifies_no_leaf_and_kept_root_still_does():
         verify_chain(chain, pem_to_der(new.root_cert_pem), now_s=NOW_S)
 
 
-def test_pem_without_a_certificate_is_refused():
+def test_pem_without_a_certificate_is_rejected():
     for text in ("", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n", KEY.__class__.__name__):
         with pytest.raises(InvalidIdentity, match="not PEM"):
             pem_to_der(text)

@@ -47,7 +47,7 @@ def trusts(root, leaf, *, now_s):
     [KEY, ec.generate_private_key(ec.SECP384R1()), rsa.generate_private_key(65537, 2048)],
     ids=["P-256", "P-384", "RSA"],
 )
-def test_leaf_of_the_new_root_is_trusted_by_who_knows_any_one_root_since_the_last_but_one(key):
+def test_a_new_leaf_is_trusted_with_any_of_the_recent_roots(key):
     roots = (new_root(),)
     roots = rotated(roots, now_s=NOW_S, key=key)
     roots = rotated(roots, now_s=NOW_S + 10)
@@ -58,7 +58,7 @@ def test_leaf_of_the_new_root_is_trusted_by_who_knows_any_one_root_since_the_las
     assert all(trusts(root, leaf, now_s=NOW_S + 60) for root in roots)
 
 
-def test_old_root_goes_when_its_leaves_have_expired_and_leaves_then_carry_less():
+def test_an_old_root_is_removed_after_its_leaves_expire_and_chains_get_shorter():
     old, middle, active = rotated(rotated((new_root(),), now_s=NOW_S), now_s=NOW_S + HOUR_S)
     roots = (old, middle, active)
     until = NOW_S + 2 * LEAF_LIFETIME_S
@@ -87,7 +87,7 @@ def test_roots_do_not_pile_up_when_something_changes_the_ca_again_and_again():
         with_new_root(roots, new_root(seed=99), now_s=NOW_S + 60)
 
 
-def test_root_that_may_sign_leaves_only_cannot_vouch_for_another():
+def test_a_root_that_may_sign_only_leaves_cannot_cross_sign():
     bounded = adopt(CA.change(constraints=(True, 0)).build())
     with pytest.raises(Refused, match=r"does not support cross-signing.*ForceWithoutCrossSigning"):
         cross_signed(new_root(), bounded, serial_number=7, now_s=NOW_S)
@@ -117,7 +117,7 @@ def adopt(certificate, key=KEY):
     return adopt_root(pem(certificate), key, cluster_id=CLUSTER_ID, leaf_s=LEAF_LIFETIME_S, now_s=NOW_S)
 
 
-def test_operators_root_signs_leaves_that_it_is_trusted_for():
+def test_an_operators_root_signs_leaves_that_verify_against_it():
     for certificate in (CA.build(), CA.change(names=()).build()):
         root = adopt(certificate)
         assert trusts(root, issue(root, KEY), now_s=NOW_S)
@@ -139,7 +139,7 @@ def test_operators_root_signs_leaves_that_it_is_trusted_for():
         (CA.change(subject="").build(), "no subject"),
     ],
 )
-def test_operators_root_that_will_not_do_is_refused_with_advice(certificate, text):
+def test_an_unsuitable_operator_root_is_rejected_with_advice(certificate, text):
     with pytest.raises(Refused, match=text):
         adopt(certificate)
 
@@ -151,7 +151,7 @@ def broken_rsa_key():
     return numbers.private_key(unsafe_skip_rsa_key_validation=True)
 
 
-def test_what_is_no_key_or_no_certificate_is_refused_and_not_repeated():
+def test_an_invalid_key_or_certificate_is_rejected_and_not_echoed():
     locked = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"passphrase")).decode()
     foreign = key_pem(ed25519.Ed25519PrivateKey.generate())
     for text in ("SECRET", foreign, pem(CA.build()), locked, key_pem(broken_rsa_key())):

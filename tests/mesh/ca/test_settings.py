@@ -10,7 +10,7 @@ def read(**given):
     return read_settings(canonical(given))
 
 
-def test_what_is_given_counts_in_any_spelling_and_the_rest_has_a_default():
+def test_settings_are_read_in_any_spelling_and_have_defaults():
     assert read() == CaSettings(
         leaf_s=72 * 3600,
         intermediate_s=8760 * 3600,
@@ -58,7 +58,7 @@ def test_what_is_given_counts_in_any_spelling_and_the_rest_has_a_default():
         ({"LeafCertTTL": ["1h"]}, "must be a string or a number"),
     ],
 )
-def test_what_cannot_be_is_refused_in_consuls_words(given, text):
+def test_invalid_settings_are_rejected_with_consuls_message(given, text):
     with pytest.raises(Refused, match=text):
         read(**given)
 

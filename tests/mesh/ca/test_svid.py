@@ -53,11 +53,11 @@ def verify(leaf_der: bytes, *, now_s: float = NOW_S, role="client"):
 
 
 @pytest.mark.parametrize("role", ["client", "server"])
-def test_sound_leaf_proves_its_spiffe_id(role):
+def test_a_valid_leaf_proves_its_spiffe_id(role):
     assert str(verify(leaf(), role=role)) == WEB
 
 
-def test_leaf_of_our_own_authority_is_a_valid_identity_under_its_root():
+def test_a_leaf_of_the_mesh_ca_is_a_valid_identity_under_its_root():
     root = new_root()
     chain = pem_to_der(issue(root, OTHER_KEY).certificate_pem)
     assert verify(chain[0]).service == "web"
@@ -95,7 +95,7 @@ def test_leaf_of_our_own_authority_is_a_valid_identity_under_its_root():
         pytest.param(LEAF.change(names_critical=False), "must be critical", id="empty subject, names not critical"),
     ],
 )  # fmt: skip
-def test_unsound_leaf_is_refused(recipe, reason):
+def test_an_invalid_leaf_is_rejected(recipe, reason):
     with pytest.raises(InvalidIdentity, match=reason):
         verify(leaf(recipe))
 
@@ -125,13 +125,13 @@ def test_unsound_leaf_is_refused(recipe, reason):
         "",
     ],
 )
-def test_row_6_uri_that_is_no_spiffe_id_is_refused(text):
+def test_a_uri_that_is_not_a_spiffe_id_is_rejected(text):
     with pytest.raises(InvalidIdentity):
         verify(leaf(LEAF.change(names=(uri(text),))))
 
 
 @pytest.mark.parametrize("seconds", [1.0, 3600.0])
-def test_rows_1_and_2_leaf_is_refused_outside_its_dates(seconds):
+def test_a_leaf_is_rejected_outside_its_validity_period(seconds):
     data = leaf()
     with pytest.raises(InvalidIdentity, match="expired"):
         verify(data, now_s=LEAF.not_after_s + seconds)
@@ -148,21 +148,21 @@ def test_cached_verdict_still_expires():
         svid.check_time(LEAF.not_after_s + 1)
 
 
-def test_row_10_leaf_without_extended_key_usage_is_accepted():
+def test_leaf_without_extended_key_usage_is_accepted():
     assert str(verify(leaf(LEAF.change(purposes=None)))) == WEB
 
 
-def test_row_13_unknown_extension_that_is_not_critical_is_ignored():
+def test_unknown_extension_that_is_not_critical_is_ignored():
     verify(leaf(LEAF.change(extra=((UNKNOWN, False),))))
 
 
 @pytest.mark.parametrize("key", [rsa.generate_private_key(65537, 1024), ec.generate_private_key(ec.SECP224R1())])
-def test_row_14_weak_key_is_refused(key):
+def test_weak_key_is_rejected(key):
     with pytest.raises(InvalidIdentity, match="too weak"):
         verify(der(LEAF.change(key=key).build(ROOT, KEY)))
 
 
-def test_row_14_key_types_and_sizes():
+def test_key_types_and_sizes_are_validated():
     assert "secp192r1" in key_weakness(ec.generate_private_key(ec.SECP192R1()).public_key())
     assert "DSA" in key_weakness(dsa.generate_private_key(2048).public_key())
     assert key_weakness(ec.generate_private_key(ec.SECP384R1()).public_key()) is None
@@ -171,7 +171,7 @@ def test_row_14_key_types_and_sizes():
 
 
 @pytest.mark.parametrize(("algorithm", "arc"), [("md5", 4), ("sha1", 5), ("sha224", 14)])
-def test_row_14_signature_over_weak_hash_is_refused(algorithm, arc):
+def test_signature_over_weak_hash_is_rejected(algorithm, arc):
     # The signing library refuses to make these; sha256WithRSAEncryption (arc 11) differs from each in one byte.
     sound = der(LEAF.change(key=rsa.generate_private_key(65537, 2048)).build())
     prefix = bytes.fromhex("06092a864886f70d0101")
@@ -181,14 +181,14 @@ def test_row_14_signature_over_weak_hash_is_refused(algorithm, arc):
         verify(sound.replace(prefix + b"\x0b", prefix + bytes([arc])))
 
 
-def test_row_19_only_a_uri_name_speaks_for_the_id():
+def test_only_a_uri_name_gives_the_identity():
     for name in (x509.DNSName(WEB), x509.RFC822Name(WEB), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))):
         with pytest.raises(InvalidIdentity, match="0 URI names"):
             verify(leaf(LEAF.change(names=(name,))))
     verify(leaf(LEAF.change(names=(uri(WEB), x509.DNSName("*.*.example")))))
 
 
-def test_row_37_common_name_is_never_an_identity():
+def test_common_name_is_never_an_identity():
     assert str(verify(leaf(LEAF.change(subject="spiffe://evil/ns/default/dc/dc1/svc/admin")))) == WEB
 
 
@@ -214,7 +214,7 @@ def test_chain_up_to_the_depth_limit_is_accepted(count):
     verify_chain(chain, roots, now_s=NOW_S)
 
 
-def test_row_11_self_signed_and_unknown_root_are_refused():
+def test_self_signed_and_unknown_root_are_rejected():
     chain, _ = chain_of(0)
     stranger = CA.change(key=OTHER_KEY).build()
     with pytest.raises(InvalidIdentity, match="no trusted root"):
@@ -223,7 +223,7 @@ def test_row_11_self_signed_and_unknown_root_are_refused():
         verify_chain([der(LEAF.change(subject="me").build())], [der(ROOT)], now_s=NOW_S)
 
 
-def test_row_12_broken_chains_are_refused():
+def test_broken_chains_are_rejected():
     chain, roots = chain_of(1)
     with pytest.raises(InvalidIdentity, match="no trusted root"):
         verify_chain(chain[:1], roots, now_s=NOW_S)  # the intermediate is missing
@@ -244,13 +244,13 @@ def test_row_12_broken_chains_are_refused():
         verify_chain([chain[0], chain[2], chain[1]], roots, now_s=NOW_S)
 
 
-def test_row_16_expired_root_is_no_anchor():
+def test_expired_root_is_no_anchor():
     root = CA.change(not_after_s=NOW_S - 1).build()
     with pytest.raises(InvalidIdentity, match="expired"):
         verify_chain([der(LEAF.build(root, KEY))], [der(root)], now_s=NOW_S)
 
 
-def test_row_20_long_and_large_chains_are_refused_before_they_are_parsed():
+def test_long_and_large_chains_are_rejected_before_they_are_parsed():
     with pytest.raises(InvalidIdentity, match="longer than 4"):
         verify_chain([b"never parsed"] * 50, [], now_s=NOW_S)
     with pytest.raises(InvalidIdentity, match="larger than"):
@@ -261,7 +261,7 @@ def test_row_20_long_and_large_chains_are_refused_before_they_are_parsed():
         load_certificate(b"\0" * (CHAIN_BYTES_MAX + 1))
 
 
-def test_row_20_certificates_that_sign_each_other_end_at_no_root():
+def test_certificates_that_sign_each_other_end_at_no_root():
     a = CA.change(subject="a", key=KEY).build()
     b = CA.change(subject="b", key=OTHER_KEY).build(a, KEY)
     a_by_b = CA.change(subject="a", key=KEY).build(b, OTHER_KEY)
@@ -290,7 +290,7 @@ def test_truncated_certificate_is_no_identity(length):
 
 @settings(max_examples=500)
 @given(st.integers(0, 2**32))
-def test_mutated_certificate_is_refused_or_still_says_a_whole_truth(seed):
+def test_a_mutated_certificate_is_rejected_or_gives_a_valid_identity(seed):
     rng = random.Random(seed)
     data = bytearray(SOUND)
     for _ in range(rng.randint(1, 3)):

@@ -48,7 +48,7 @@ def addresses(count: int, name: str = "web.service.consul") -> tuple[Item, ...]:
     return tuple(Item((address_record(name, parse_address(f"10.0.{at // 256}.{at % 256}"), 5),)) for at in range(count))
 
 
-def test_a_question_is_taken_apart():
+def test_a_query_is_parsed():
     subnet = dns.edns.ECSOption("10.1.2.0", 24)
     found = decode_query(query("Web.Service.CONSUL", "SRV", use_edns=0, payload=4096, options=[subnet]))
     assert (found.name, found.type) == ("web.service.consul", 33)
@@ -58,7 +58,7 @@ def test_a_question_is_taken_apart():
 
 
 @given(NAME, st.lists(st.tuples(NAME, NAME), max_size=8), st.booleans())
-def test_what_is_written_is_read_by_others(asked, targets, compress):
+def test_dnspython_parses_encoded_responses(asked, targets, compress):
     items = tuple(
         Item(
             (service_record(asked, target, 80, 7, 1), Record(asked, CNAME, 2, (other,))),
@@ -86,7 +86,7 @@ def test_what_is_written_is_read_by_others(asked, targets, compress):
     assert {record.name.to_text() for record in message.additional} == {f"{target}." for target, _ in targets}
 
 
-def test_an_answer_is_cut_to_what_is_taken():
+def test_an_answer_is_truncated_to_the_clients_size_limit():
     asked = decode_query(query())
     wire = encode_reply(asked, Reply(items=addresses(100)), bytes_max=512, items_max=4096, announce_truncation=True)
     message = dns.message.from_wire(wire, one_rr_per_rrset=True)
@@ -99,7 +99,7 @@ def test_an_answer_is_cut_to_what_is_taken():
     assert not message.flags & dns.flags.TC
 
 
-def test_what_does_not_fit_is_left_out_piece_by_piece():
+def test_records_that_do_not_fit_are_dropped_one_by_one():
     asked = decode_query(query(kind="SRV"))
     record = service_record("web.service.consul", "n1.node.consul", 80, 1, 0)
     wordy = Item((record,), tuple(text_record("n1.node.consul", f"{number}" * 200, 0) for number in range(5)))
@@ -113,7 +113,7 @@ def test_what_does_not_fit_is_left_out_piece_by_piece():
     assert message.flags & dns.flags.TC
 
 
-def test_who_asks_for_others_is_told_for_whom_the_answer_is():
+def test_the_client_subnet_option_is_echoed_with_its_scope():
     subnet = dns.edns.ECSOption("10.1.2.0", 24)
     asked = decode_query(query(use_edns=0, options=[subnet]))
     for is_global, status, scope in ((True, NOERROR, 0), (False, NOERROR, 24), (False, NXDOMAIN, 0)):
@@ -134,14 +134,14 @@ def test_who_asks_for_others_is_told_for_whom_the_answer_is():
         (b"\0\1\1\0\0\1" + bytes(6) + b"\0\0\1\0\3", 5),  # class CHAOS
     ],
 )
-def test_what_is_wrong_with_a_question_is_said(message, status):
+def test_an_invalid_query_gets_an_error_code(message, status):
     with pytest.raises(Malformed) as caught:
         decode_query(message)
     answer = dns.message.from_wire(caught.value.answer)
     assert (answer.id, answer.rcode()) == (1, status)
 
 
-def test_later_versions_of_edns_are_told_ours():
+def test_a_later_edns_version_gets_the_supported_version():
     with pytest.raises(Malformed) as caught:
         decode_query(query(use_edns=1, payload=4096))
     answer = dns.message.from_wire(caught.value.answer)
@@ -149,13 +149,13 @@ def test_later_versions_of_edns_are_told_ours():
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-def test_who_knows_dnssec_is_told_that_we_heard(wanted):
+def test_the_dnssec_ok_bit_is_echoed(wanted):
     asked = decode_query(query(want_dnssec=wanted, use_edns=0))
     for data in (encode_reply(asked, Reply(), bytes_max=512, items_max=1), encode_failure(asked, 2)):
         assert bool(dns.message.from_wire(data).ednsflags & dns.flags.DO) is wanted
 
 
-def test_answers_are_not_answered():
+def test_a_response_gets_no_reply():
     message = dns.message.make_response(dns.message.make_query("a", "A")).to_wire()
     for data in (message, b"", message[:11]):
         with pytest.raises(ProtocolError) as caught:
@@ -165,7 +165,7 @@ def test_answers_are_not_answered():
 
 @given(st.binary(max_size=200), st.integers(0, 60), st.binary(max_size=8))
 @example(b"\xc0\x0c" * 40, 12, b"")
-def test_bytes_from_anywhere_are_a_question_or_refused(garbage, position, change):
+def test_any_bytes_are_a_query_or_rejected(garbage, position, change):
     good = query("a.b.service.consul", "A", use_edns=0, options=[dns.edns.ECSOption("10.0.0.0", 8)])
     for data in (garbage, good[:position] + change + good[position + len(change) :], good[:position]):
         try:
@@ -177,7 +177,7 @@ def test_bytes_from_anywhere_are_a_question_or_refused(garbage, position, change
 
 
 @given(st.binary(max_size=200), st.integers(0, 80), st.binary(max_size=8))
-def test_answers_of_other_servers_are_read_or_refused(garbage, position, change):
+def test_answers_of_other_servers_are_read_or_rejected(garbage, position, change):
     response = dns.message.make_response(dns.message.make_query("www.test", "A"))
     for text in ("www.test. 9 IN CNAME web.test.", "web.test. 9 IN A 10.0.0.1", "web.test. 9 IN TXT x"):
         name, ttl, *rest = text.split()
@@ -194,7 +194,7 @@ def test_answers_of_other_servers_are_read_or_refused(garbage, position, change)
             continue
 
 
-def test_only_the_answer_to_a_question_is_taken_for_it():
+def test_only_a_matching_response_is_accepted_for_a_query():
     question = encode_question(7, "www.test", A)
     asked = dns.message.from_wire(question)
     assert answers_question(dns.message.make_response(asked).to_wire(), question) == NOERROR

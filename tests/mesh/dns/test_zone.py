@@ -158,7 +158,7 @@ SRV_WEB = {"SRV 1 10 80 n1.node.dc1.consul.", "SRV 1 1 81 n2.node.dc1.consul."}
         ("out.node.consul", "A", {"CNAME www.example.com."}),
     ],
 )
-def test_names_that_are_there(name, kind, wanted):
+def test_existing_names_resolve(name, kind, wanted):
     message = ask(name, kind)
     assert data(message) == wanted
     assert message.rcode() == 0
@@ -175,7 +175,7 @@ def test_names_that_are_there(name, kind, wanted):
         "0a0909.addr.consul", "web.consul",
     ],
 )  # fmt: skip
-def test_names_that_are_not_there(name):
+def test_unknown_names_do_not_resolve(name):
     message = ask(name)
     assert (message.rcode(), message.answer) == (3, [])
     assert [record.to_text() for record in message.authority] == [SOA]
@@ -190,7 +190,7 @@ def test_names_that_are_not_there(name):
         ("best.web.query.consul", "AAAA"),
     ],
 )  # fmt: skip
-def test_names_without_records_of_the_type(name, kind):
+def test_a_name_without_records_of_the_type_has_an_empty_answer(name, kind):
     message = ask(name, kind)
     assert (message.rcode(), message.answer) == (0, [])
     assert [record.to_text() for record in message.authority] == [SOA]
@@ -204,7 +204,7 @@ def test_srv_records_bring_the_addresses_of_their_targets():
     assert len(plain.additional) == 1
 
 
-def test_other_domains_are_asked_of_others_if_there_are_any():
+def test_other_domains_are_forwarded_if_there_are_recursors():
     settings = DnsSettings(recursors=("192.0.2.53:53",))
     for name in ("example.com", "8.8.8.8.in-addr.arpa", "8.8.in-addr.arpa"):
         assert ask(name).rcode() == 5
@@ -217,7 +217,7 @@ def test_other_domains_are_asked_of_others_if_there_are_any():
     assert len(message.additional) == 2
 
 
-def test_two_domains_are_answered_for_each_in_its_own_name():
+def test_two_domains_are_each_answered_under_their_own_name():
     settings = DnsSettings(domain="Mesh.Example.", alt_domain="consul")
     assert data(ask("web.service.mesh.example", settings=settings)) == WEB
     assert data(ask("v2.web.service.consul", "SRV", settings=settings)) == {"SRV 1 1 81 n2.node.dc1.consul."}
@@ -228,7 +228,7 @@ def test_two_domains_are_answered_for_each_in_its_own_name():
     assert data(ask("2.0.0.10.in-addr.arpa", "PTR", settings=settings)) == {"PTR n2.node.dc1.consul."}
 
 
-def test_settings_say_how_long_and_how_much():
+def test_settings_control_ttls_and_record_limits():
     ttls = {"web": 3.0, "ou*": 5.0, "out*": 6.0, "*": 9.0}
     settings = DnsSettings(service_ttl_s=ttls, node_ttl_s=11.0, only_passing=True, soa_min_ttl_s=4)
     message = ask("web.service.consul", settings=settings)
@@ -241,7 +241,7 @@ def test_settings_say_how_long_and_how_much():
     assert len(ask("web.service.consul", settings=DnsSettings(a_record_limit=1)).answer) == 1
 
 
-def test_names_in_another_datacenter_are_answered_by_its_state():
+def test_names_in_another_datacenter_resolve_from_its_state():
     assert data(ask("web.service.dc2.consul")) == {"A 10.2.0.1"}
     assert data(ask("web.service.dc2.consul", "SRV")) == {"SRV 1 1 8 w1.node.dc2.consul."}
     assert data(ask("w1.node.dc2.dc.consul")) == {"A 10.2.0.1"}
@@ -251,11 +251,11 @@ def test_names_in_another_datacenter_are_answered_by_its_state():
     assert "A 192.0.2.1" in data(followed)
 
 
-def test_a_datacenter_that_is_away_is_no_reason_to_say_that_a_name_does_not_exist():
+def test_an_unreachable_datacenter_does_not_give_nxdomain():
     with pytest.raises(DatacenterAway):
         ask("web.service.dc3.consul")
     assert (ask("dc2.consul").rcode(), ask("dc9.consul").rcode()) == (0, 3)
 
 
-def test_a_zone_is_not_handed_out():
+def test_zone_transfers_are_rejected():
     assert ask("consul", "AXFR").rcode() == 4

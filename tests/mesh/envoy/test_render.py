@@ -160,7 +160,7 @@ def test_an_upstream_on_the_public_port_is_reported():
     assert "public listener's port" in reported.feature
 
 
-def test_an_override_s_router_needs_only_its_name():
+def test_an_overrides_router_needs_only_its_name():
     manager = {"name": "http", "typedConfig": {"@type": MANAGER, "httpFilters": [{"name": "envoy.router"}]}}
     chain = overridden_chain(replace(INBOUND, protocol="http"), manager)
     assert chain["filters"][-1]["typed_config"]["http_filters"][-1]["typed_config"]["@type"].endswith(".v3.Router")

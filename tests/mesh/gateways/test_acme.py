@@ -59,7 +59,7 @@ def with_acme(**fields):
     ],
     ids=lambda one: one if isinstance(one, str) else "",
 )
-def test_what_cannot_be_ordered_is_rejected_by_name(manifest, error):
+def test_a_certificate_that_cannot_be_ordered_is_rejected_by_name(manifest, error):
     (fault,) = read_resources({"": json.dumps(manifest).encode()}).faults
     assert error in fault.text
 
@@ -81,7 +81,7 @@ def test_a_field_without_effect_gets_a_note(manifest, field):
     assert (field in note, "no effect" in note) == (True, True)
 
 
-def test_an_annotated_gateway_asks_for_the_host_names_of_each_secret():
+def test_an_annotated_gateway_requests_the_host_names_of_each_secret():
     def https(name, secret, **fields):
         return listener(name, 443, "HTTPS", tls={"certificateRefs": [{"name": secret}]}, **fields)
 
@@ -175,7 +175,7 @@ def test_a_certificate_is_renewed_before_it_expires(spec, days):
     assert (simulation.days("place"), simulation.order.key, simulation.order.challenges) == (days, "", ())
 
 
-def test_the_ca_can_ask_for_an_early_renewal():
+def test_the_ca_can_request_an_early_renewal():
     def suggest(simulation):
         is_revoked = simulation.now_s > NOW_S + 9.5 * DAY_S and len(simulation.times_s["place"]) == 1
         return Suggested(simulation.now_s - 1 if is_revoked else 0, DAY_S)

@@ -111,7 +111,7 @@ def test_a_route_may_be_written_before_its_gateway() -> None:
     assert (cluster.problems("http-route", "shop"), outcome(cluster, "/")) == ([], ("web", "/"))
 
 
-def test_an_invalid_route_keeps_its_requests_and_leaves_the_other_rules_unchanged() -> None:
+def test_an_invalid_route_still_matches_its_requests_and_leaves_the_other_rules_unchanged() -> None:
     cluster = Cluster(HTTP_EVERYWHERE, api_gateway(), http_route("shop", rule("web")))
     (before,) = cluster.listener().hosts[0].rules
     cluster.write(

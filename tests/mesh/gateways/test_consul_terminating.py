@@ -84,7 +84,7 @@ def test_an_unusable_ca_file_never_leads_to_plaintext() -> None:
     assert link.warnings == ("linked service db: no file /ca.pem",)
 
 
-def test_a_transparent_caller_asks_for_the_address_of_a_destination_that_it_dialed() -> None:
+def test_a_transparent_caller_requests_the_destination_address_that_it_dialed() -> None:
     cluster = Cluster(DESTINATION)
     known = UpstreamFacts(
         compile_chain("db", cluster.config, datacenter="dc1"), {"db": (ServiceHealth(NODE, GATEWAY, ()),)}

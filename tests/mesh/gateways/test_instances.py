@@ -69,7 +69,7 @@ def test_a_host_belongs_to_the_most_specific_listener_even_without_a_route_there
         ({"max_connections_per_client": "many"}, "max_connections_per_client must be a number"),
     ],
 )
-def test_an_invalid_setting_is_named_and_trusts_nobody(config, warning):
+def test_an_invalid_setting_is_named_and_trusts_no_proxy(config, warning):
     warnings = []
     settings = gateway_settings(config, "10.0.0.1", warnings)
     assert [text[: len(warning)] for text in warnings] == [warning]

@@ -105,7 +105,7 @@ def test_remote_clusters_are_reached_only_from_the_addresses_in_the_catalog() ->
     assert gateway.reaches(name) is None
 
 
-def test_local_networks_replace_the_catalog_and_an_invalid_one_admits_nobody() -> None:
+def test_local_networks_replace_the_catalog_and_an_invalid_one_admits_no_client() -> None:
     gateway = Gateway(local_networks=["172.16.0.0/12", "everyone"])
     gateway.render(DC2)
 
@@ -126,7 +126,7 @@ def test_a_peer_cannot_take_another_clusters_names_or_make_the_gateway_call_itse
     assert gateway.reaches("api.default.dc1.internal.loop.consul") == []
 
 
-def test_peering_streams_are_relayed_only_if_the_mesh_entry_asks_for_that() -> None:
+def test_peering_streams_are_relayed_only_if_the_mesh_entry_enables_it() -> None:
     own, theirs = "server.dc1.peering.td.consul", "server.dc1.peering.east.consul"
     closed, gateway = Gateway(), Gateway(THROUGH_GATEWAYS)
     closed.render(EAST)

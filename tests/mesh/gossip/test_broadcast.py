@@ -8,7 +8,7 @@ from mesh.errors import LimitExceeded
 from mesh.gossip.broadcast import BroadcastQueue
 
 
-def test_newer_rumour_replaces_the_older():
+def test_a_newer_broadcast_replaces_the_older():
     queue = BroadcastQueue(bytes_max=100)
     assert queue.enqueue("b", b"old", token=1) is None
     assert queue.enqueue("b", b"new") == 1
@@ -16,7 +16,7 @@ def test_newer_rumour_replaces_the_older():
     assert messages == [b"new"]
 
 
-def test_least_told_rumours_go_first_and_leave_after_the_limit():
+def test_the_least_transmitted_broadcasts_go_first_and_are_dropped_after_the_limit():
     queue = BroadcastQueue(bytes_max=100)
     queue.enqueue("a", b"a" * 50, token=7)
     queue.take(bytes_free=60, part_bytes=2, parts_max=255, limit=2)
@@ -26,12 +26,12 @@ def test_least_told_rumours_go_first_and_leave_after_the_limit():
     assert len(queue) == 0
 
 
-def test_oversized_message_is_refused_when_it_is_queued():
+def test_oversized_message_is_rejected_when_it_is_queued():
     with pytest.raises(LimitExceeded):
         BroadcastQueue(bytes_max=100).enqueue("a", bytes(101))
 
 
-def test_queue_is_pruned_to_its_limit_most_told_first():
+def test_pruning_drops_the_most_transmitted_broadcasts_first():
     queue = BroadcastQueue(bytes_max=100)
     queue.enqueue("told", b"x" * 10, token=3)
     queue.take(bytes_free=20, part_bytes=2, parts_max=1, limit=9)

@@ -68,7 +68,7 @@ def scattered(i: int, j: int) -> float:
         (scattered, 25, 0.075, 0.33),
     ],
 )
-def test_estimates_come_close_to_the_truth(truth, nodes, mean, greatest):
+def test_estimates_approach_the_true_round_trip_times(truth, nodes, mean, greatest):
     learners = [CoordinateLearner(random.Random(n)) for n in range(nodes)]
     simulate(learners, truth, 1000)
     found = errors(learners, truth)
@@ -94,7 +94,7 @@ def test_gravity_keeps_the_pool_near_the_origin():
     assert off_centre() < 0.8 * before
 
 
-def test_what_cannot_be_is_not_learnt():
+def test_invalid_samples_are_ignored():
     learner = CoordinateLearner(random.Random(1))
     for peer, seconds in (
         (Coordinate((float("nan"),) * 8), 0.1),
@@ -110,7 +110,7 @@ def test_what_cannot_be_is_not_learnt():
     assert learner.local.is_valid
 
 
-def test_payload_of_an_ack_is_serf_s():
+def test_the_ack_payload_has_serfs_format():
     coordinate = Coordinate((0.5, *[0.0] * 7), 1.0, -0.001, 0.002)
     payload = encode_coordinate(coordinate)
     assert payload[0] == 1
@@ -121,7 +121,7 @@ def test_payload_of_an_ack_is_serf_s():
             decode_coordinate(broken)
 
 
-def test_members_learn_from_their_probes_how_far_they_are_apart():
+def test_members_learn_their_distances_from_probes():
     config = replace(LAN, tombstone_timeout_s=30)
     world = GossipWorld(seed=1, config=config, delay=uniform_delay(0.020, 0.021))
     hosts = world.start_pool(4)

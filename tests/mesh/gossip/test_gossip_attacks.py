@@ -8,6 +8,6 @@ from tests.support.faults.gossip_attacks import attack
 @pytest.mark.parametrize("label", ["", "pool"])
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_no_packet_from_outside_changes_the_pool_raises_or_piles_up(seed, encrypted, label):
+def test_no_external_packet_changes_the_pool_raises_or_accumulates(seed, encrypted, label):
     sent = attack(packets=2000, seed=seed, encrypted=encrypted, label=label)
     assert len(sent) == 14 + encrypted

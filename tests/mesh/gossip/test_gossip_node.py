@@ -39,7 +39,7 @@ from mesh.gossip.stream import PushPull, StreamError
 from tests.mesh.gossip.gossip_conversation import CODEC, Conversation, alive, entry, gossiped
 
 
-def test_old_news_changes_nothing():
+def test_stale_updates_change_nothing():
     talk = Conversation("b")
     talk.hear(alive("b", 5), Suspect(6, "b", "c"), alive("b", 7))
     before = talk.record("b").incarnation, talk.record("b").state
@@ -49,7 +49,7 @@ def test_old_news_changes_nothing():
     assert (talk.record("b").incarnation, talk.record("b").state) == before
 
 
-def test_evidence_about_the_dead_raises_their_incarnation():
+def test_a_newer_message_about_a_dead_node_raises_its_incarnation():
     talk = Conversation("b")
     talk.hear(Dead(1, "b", "c"), Dead(9, "b", "c"), alive("b", 5))
     assert talk.status("b") == "failed"
@@ -67,7 +67,7 @@ def test_third_party_cannot_revive_below_the_tombstone_even_hours_later():
     assert talk.status("b") == "failed"
 
 
-def test_stale_alive_is_answered_with_the_accusation_held():
+def test_a_stale_alive_message_gets_the_current_accusation_in_reply():
     talk = Conversation("b", "c")
     talk.hear(Dead(7, "b", "c"))
     talk.wait(3)
@@ -78,7 +78,7 @@ def test_stale_alive_is_answered_with_the_accusation_held():
     assert not [item for item in talk.sent() if isinstance(item[1], Dead)]
 
 
-def test_accuser_who_missed_a_leave_is_told_of_it():
+def test_an_accuser_that_missed_a_leave_is_notified_of_it():
     talk = Conversation("b", "c", "d")
     talk.hear(Dead(1, "b", "b"))
     talk.wait(5)
@@ -98,7 +98,7 @@ def test_accusations_about_unknown_nodes_are_dropped():
     assert talk.outputs() == []
 
 
-def test_push_pull_death_is_only_a_suspicion_but_left_is_left():
+def test_push_pull_treats_dead_as_suspect_but_left_as_left():
     talk = Conversation("b", "c", "d")
     entries = entry("b", NodeState.DEAD), entry("c", NodeState.LEFT)
     talk.node.receive_stream(PushPull(False, entries, b""), "10.0.0.100", talk.now)
@@ -106,7 +106,7 @@ def test_push_pull_death_is_only_a_suspicion_but_left_is_left():
     assert talk.record("c").state == NodeState.LEFT
 
 
-def test_an_exchange_is_answered_with_what_the_peer_does_not_know():
+def test_a_push_pull_reply_has_what_the_peer_lacks():
     talk = Conversation("b", "c", "d")
     ours = talk.node.stream_decoder().feed(talk.node.push_pull_request(join=True)).nodes
     assert {entry.name for entry in ours} == {"me", "b", "c", "d"}
@@ -134,7 +134,7 @@ def exchange(asker: Conversation, peer: Conversation) -> tuple[PushPull, PushPul
     return request, answer
 
 
-def test_peers_that_agree_exchange_summaries_and_now_and_then_everything():
+def test_peers_that_agree_exchange_digests_and_occasionally_the_whole_state():
     one, two = acquainted("bcd", "bcd")
     sizes = [tuple(len(message.nodes) for message in exchange(one, two)) for _ in range(5)]
     # Ourselves, and the peer in its answer; the whole state is answered with nothing where it says nothing new.
@@ -142,7 +142,7 @@ def test_peers_that_agree_exchange_summaries_and_now_and_then_everything():
     assert not any(isinstance(output, ConnectAndPushPull) for output in one.outputs())
 
 
-def test_a_summary_that_differs_brings_the_news_both_ways():
+def test_a_differing_digest_exchanges_updates_both_ways():
     one, two = acquainted("bc", "cd")
     exchange(one, two)
     assert one.status("d") == "alive"
@@ -155,14 +155,14 @@ def test_a_summary_that_differs_brings_the_news_both_ways():
     assert not any(isinstance(output, ConnectAndPushPull) for output in one.outputs())
 
 
-def test_a_suspect_hears_of_it_though_the_summaries_agree():
+def test_a_suspect_learns_of_its_suspicion_although_the_digests_agree():
     one, two = acquainted("bc", "bc")
     two.hear(Suspect(1, "x", "b"))
     exchange(one, two)
     assert one.record("x").incarnation == 2
 
 
-def test_name_conflict_is_refused_and_reported_once_a_second():
+def test_name_conflict_is_rejected_and_reported_once_a_second():
     talk = Conversation("b")
     talk.hear(*[alive("b", 99, host="10.7.7.7")] * 20)
     conflicts = [output for output in talk.outputs() if isinstance(output, NameConflicted)]
@@ -170,7 +170,7 @@ def test_name_conflict_is_refused_and_reported_once_a_second():
     assert talk.record("b").host == "10.0.0.98"
 
 
-def test_claim_of_a_pruned_name_is_refused_quietly():
+def test_claim_of_a_pruned_name_is_rejected_quietly():
     talk = Conversation("b", "c")
     talk.hear(Dead(1, "b", "c"))
     talk.node.force_leave("b", prune=True, now=talk.now)
@@ -180,7 +180,7 @@ def test_claim_of_a_pruned_name_is_refused_quietly():
     assert talk.status("b") is None
 
 
-def test_a_node_that_returns_elsewhere_too_low_is_told_there_what_to_rise_above():
+def test_a_node_that_returns_at_a_new_address_learns_the_incarnation_to_exceed():
     talk = Conversation("b", "c")
     talk.hear(Dead(9, "b", "c"))
     talk.now += LAN.dead_reclaim_s + 1
@@ -192,7 +192,7 @@ def test_a_node_that_returns_elsewhere_too_low_is_told_there_what_to_rise_above(
     assert (talk.status("b"), talk.record("b").host) == ("alive", "10.7.7.7")
 
 
-def test_nobody_is_expected_to_confirm_in_a_pool_of_three():
+def test_no_confirmation_is_expected_in_a_pool_of_three():
     talk = Conversation("b", "c")
     talk.hear(Suspect(1, "b", "c"))
     assert talk.record("b").suspicion.deadline - talk.now == pytest.approx(4.0)
@@ -211,7 +211,7 @@ def test_suspect_is_probed_with_the_accusation_beside_the_ping():
     raise AssertionError("the suspect is never probed")
 
 
-def test_our_own_name_elsewhere_is_reported_not_adopted():
+def test_the_local_name_at_another_address_is_reported_and_not_adopted():
     talk = Conversation("b")
     talk.hear(alive("me", 99, host="10.7.7.7"))
     assert [type(o) for o in talk.outputs()] == [NameConflicted]
@@ -229,7 +229,7 @@ def test_members_and_packets_from_other_networks_are_dropped():
     assert talk.node.counters["network"] == 3
 
 
-def test_a_pool_with_a_member_that_the_rule_refuses_is_not_mixed_with_ours():
+def test_a_pool_with_a_rejected_member_is_not_merged():
     def rule(name: str, tags: Mapping[str, str]) -> str:
         return "" if tags.get("dc") != "dc2" else f"{name} is of dc2"
 
@@ -257,7 +257,7 @@ def test_a_member_that_speaks_only_later_protocols_is_left_out():
     assert talk.status("c") == "alive"
 
 
-def test_dead_name_is_reclaimed_after_its_time_and_a_left_one_at_once():
+def test_a_dead_name_is_reclaimed_after_a_delay_and_a_left_one_immediately():
     talk = Conversation("b", "c")
     talk.hear(Dead(1, "b", "c"), Dead(1, "c", "c"))
     talk.hear(alive("b", 2, host="10.7.7.7"), alive("c", 2, host="10.7.7.8"))
@@ -268,7 +268,7 @@ def test_dead_name_is_reclaimed_after_its_time_and_a_left_one_at_once():
     assert talk.record("b").host == "10.7.7.7"
 
 
-def test_a_node_that_shows_its_identity_is_itself_elsewhere_as_soon_as_its_old_address_is_silent():
+def test_a_node_with_the_same_id_moves_to_a_new_address_once_the_old_one_is_silent():
     own, other = encode_tags({"id": "u1"}), encode_tags({"id": "u2"})
     talk = Conversation("c")
     talk.hear(alive("b", 1, meta=own))
@@ -289,7 +289,7 @@ def test_a_node_that_shows_its_identity_is_itself_elsewhere_as_soon_as_its_old_a
     assert (talk.status("b"), talk.record("b").host) == ("alive", "10.7.7.9")
 
 
-def test_an_address_in_sixteen_bytes_is_the_same_and_is_passed_on_as_it_came():
+def test_a_sixteen_byte_address_is_equal_and_is_forwarded_unchanged():
     talk = Conversation("b")
     mapped = Alive(2, "b", bytes(10) + b"\xff\xff" + address_of("10.0.0.98"), 7946, b"", VERSIONS)
     talk.hear(mapped)
@@ -302,7 +302,7 @@ def test_an_address_in_sixteen_bytes_is_the_same_and_is_passed_on_as_it_came():
 # Serf's layer.
 
 
-def test_rumours_are_told_a_bounded_number_of_times():
+def test_broadcasts_are_transmitted_a_bounded_number_of_times():
     talk = Conversation("b", "c", "d")
     talk.wait(10)
     talk.hear(alive("e"))
@@ -310,7 +310,7 @@ def test_rumours_are_told_a_bounded_number_of_times():
     assert len(told) == retransmit_limit(multiplier=4, members=5)
 
 
-def test_system_news_leaves_room_for_serf():
+def test_membership_broadcasts_leave_room_for_serf():
     talk = Conversation("b")
     talk.wait(20)
     event = User(b"\x03" + pack({"LTime": 4, "Name": "deploy", "Payload": bytes(200)}))
@@ -323,7 +323,7 @@ def test_system_news_leaves_room_for_serf():
 # Leaving, tags, configuration.
 
 
-def test_leaving_node_says_intent_then_death_and_stays_up_to_answer():
+def test_a_leaving_node_broadcasts_its_intent_then_its_death_and_keeps_responding():
     talk = Conversation("b", "c")
     talk.node.leave(talk.now)
     outputs = talk.wait(4)
@@ -344,28 +344,28 @@ def test_failed_members_are_looked_up_again():
     assert ConnectAndPushPull(("10.0.0.98", 7946), join=True) in tries
 
 
-def test_tags_above_the_limit_are_refused_and_nothing_changes():
+def test_tags_above_the_limit_are_rejected_and_nothing_changes():
     talk = Conversation()
     with pytest.raises(LimitExceeded, match="512"):
         talk.node.set_tags({"k": "v" * 600}, talk.now)
     assert talk.record("me").incarnation == 1
 
 
-def test_same_tags_are_no_news():
+def test_unchanged_tags_are_not_broadcast():
     talk = Conversation("b")
     talk.wait(5)
     talk.node.set_tags({}, talk.now)
     assert talk.record("me").incarnation == 1
 
 
-def test_reads_the_old_single_role_and_bad_tags_as_something_harmless():
+def test_a_legacy_role_and_invalid_tags_are_read_harmlessly():
     talk = Conversation()
     talk.hear(alive("b", meta=b"web"), alive("c", meta=b"\xff\xc1"), alive("d", meta=encode_tags({"a": "1"})))
     assert [member.tags for member in talk.node.members()] == [{"role": "web"}, {}, {"a": "1"}, {}]
     assert [o.member.name for o in talk.outputs() if isinstance(o, MemberJoined)] == ["b", "c", "d"]
 
 
-def test_contradictory_configuration_is_refused():
+def test_contradictory_configuration_is_rejected():
     for change in (
         {"probe_timeout_s": 1.0},
         {"gossip_interval_s": 0},

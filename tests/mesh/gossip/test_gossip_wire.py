@@ -149,13 +149,13 @@ STREAMS = st.one_of(
 )
 
 
-def test_ping_is_the_bytes_that_a_go_peer_reads():
+def test_a_ping_has_the_encoding_that_go_peers_read():
     # One type byte, then a fixmap of two with old raw strings.
     assert encode(Ping(1, "a")) == b"\x00\x82\xa5SeqNo\x01\xa4Node\xa1a"
     assert encode(Dead(5, "n", "n")) == b"\x05\x83\xabIncarnation\x05\xa4Node\xa1n\xa4From\xa1n"
 
 
-def test_strings_are_old_raw_even_when_long():
+def test_long_strings_use_the_old_raw_format():
     # str8 (0xd9) and bin (0xc4) are the new types that old decoders refuse.
     assert b"\xda\x00\xc8" in encode(Alive(1, "n", bytes(4), 1, b"\xaa" * 200, VERSIONS))
 
@@ -224,7 +224,7 @@ def test_mutated_packets_raise_nothing_but_protocol_errors(message, data):
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-def test_packet_cut_at_each_byte_is_refused_or_cut_clean(encrypted):
+def test_a_packet_truncated_at_any_byte_is_rejected_or_yields_whole_messages(encrypted):
     pool = codec(keys=keyring() if encrypted else None)
     packet = pool.seal(encode(Alive(1, "n", bytes(4), 1, b"meta", VERSIONS)), checksum=True)
     for length in range(len(packet)):
@@ -247,7 +247,7 @@ def test_changed_bit_fails_the_checksum():
 
 
 @pytest.mark.parametrize("depth", [1025, 60_000])
-def test_deep_nesting_is_refused(depth):
+def test_deep_nesting_is_rejected(depth):
     with pytest.raises(WireError):
         decode(bytes((Kind.ACK,)) + b"\x91" * depth)
 
@@ -255,7 +255,7 @@ def test_deep_nesting_is_refused(depth):
 @pytest.mark.parametrize(
     "header", [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff"]
 )
-def test_huge_claimed_lengths_are_refused_without_memory(header):
+def test_huge_claimed_lengths_are_rejected_without_memory(header):
     for kind in (Kind.PING, Kind.ALIVE, Kind.COMPRESS):
         with pytest.raises(WireError):
             codec().open(bytes((kind,)) + header)
@@ -264,7 +264,7 @@ def test_huge_claimed_lengths_are_refused_without_memory(header):
         decoder.feed(bytes((Kind.PUSH_PULL,)) + header + bytes(100_000))
 
 
-def test_oversized_packet_is_refused():
+def test_oversized_packet_is_rejected():
     with pytest.raises(WireError) as caught:
         codec().open(bytes((Kind.USER,)) + bytes(DATAGRAM_BYTES_MAX))
     assert caught.value.reason == "oversized"
@@ -278,7 +278,7 @@ def test_decompression_bomb_is_capped():
     assert caught.value.reason == "compression"
 
 
-def test_nested_compression_and_nested_compounds_are_refused():
+def test_nested_compression_and_nested_compounds_are_rejected():
     inner = bytes((Kind.COMPRESS,)) + pack({"Algo": 0, "Buf": lzw(encode(Nack(1)))})
     with pytest.raises(WireError):
         codec().open(bytes((Kind.COMPRESS,)) + pack({"Algo": 0, "Buf": lzw(inner)}))
@@ -287,20 +287,20 @@ def test_nested_compression_and_nested_compounds_are_refused():
     assert [problem.reason for problem in opened.problems] == ["type", "type"]
 
 
-def test_compound_of_255_parts_works_and_a_shorter_one_is_refused():
+def test_compound_of_255_parts_works_and_a_shorter_one_is_rejected():
     packet = compound([encode(Nack(number)) for number in range(255)])
     assert len(compound_parts(packet)) == 255
     with pytest.raises(WireError):
         compound_parts(packet[:-1])
 
 
-def test_duplicate_keys_are_refused():
+def test_duplicate_keys_are_rejected():
     with pytest.raises(WireError, match="duplicate"):
         decode(bytes((Kind.NACK,)) + b"\x82\xa5SeqNo\x01\xa5SeqNo\x02")
 
 
 @pytest.mark.parametrize("name", ["a/b", "a\x00b", "", "x" * 129, "a b", "line\nbreak", b"\xff\xfe"])
-def test_names_that_no_member_may_have_are_refused(name):
+def test_invalid_member_names_are_rejected(name):
     fields = {"Incarnation": 1, "Node": name, "Addr": bytes(4), "Port": 1, "Meta": b"", "Vsn": bytes(VERSIONS)}
     with pytest.raises(WireError):
         decode(bytes((Kind.ALIVE,)) + pack(fields))
@@ -324,19 +324,19 @@ def test_names_that_no_member_may_have_are_refused(name):
         {"Vsn": b"\x06\x05\x02\x02\x05\x05"},
     ],
 )
-def test_alive_with_an_impossible_field_is_refused(change):
+def test_alive_with_an_impossible_field_is_rejected(change):
     fields = {"Incarnation": 1, "Node": "n", "Addr": bytes(4), "Port": 1, "Meta": b"", "Vsn": bytes(VERSIONS)}
     with pytest.raises(WireError):
         decode(bytes((Kind.ALIVE,)) + pack(fields | change))
 
 
-def test_unknown_types_and_empty_messages_are_refused():
+def test_unknown_types_and_empty_messages_are_rejected():
     for data in (b"", b"\x0e", b"\x63\x80", bytes((Kind.PUSH_PULL,)) + b"\x80", bytes((Kind.ERROR,)) + b"\x80"):
         with pytest.raises(WireError):
             codec().open(data)
 
 
-def test_an_ack_is_never_longer_than_the_ping_it_answers():
+def test_an_ack_is_never_longer_than_its_ping():
     for node in ("", "n", "a-longer-node-name"):
         assert len(encode(Ack(2**32 - 1))) <= len(encode(Ping(2**32 - 1, node)))
 
@@ -344,7 +344,7 @@ def test_an_ack_is_never_longer_than_the_ping_it_answers():
 # Keys and labels.
 
 
-def test_any_key_of_the_ring_opens_and_the_first_seals():
+def test_any_key_of_the_ring_decrypts_and_the_first_encrypts():
     old, new = bytes(16), bytes(range(32))
     sealed_old = codec(keys=keyring(old)).seal(encode(Nack(1)), checksum=False)
     both = codec(keys=keyring(new, old))
@@ -355,7 +355,7 @@ def test_any_key_of_the_ring_opens_and_the_first_seals():
         codec(keys=keyring(old)).open(sealed_new)
 
 
-def test_plain_packets_are_refused_by_an_encrypted_pool_and_sealed_ones_by_a_plain_pool():
+def test_plain_packets_are_rejected_by_an_encrypted_pool_and_sealed_ones_by_a_plain_pool():
     with pytest.raises(WireError) as caught:
         codec(keys=keyring()).open(codec().seal(encode(User(bytes(60))), checksum=False))
     assert caught.value.reason == "decrypt"
@@ -363,14 +363,14 @@ def test_plain_packets_are_refused_by_an_encrypted_pool_and_sealed_ones_by_a_pla
         codec().open(codec(keys=keyring()).seal(encode(Nack(1)), checksum=False))
 
 
-def test_unknown_encryption_version_is_refused():
+def test_unknown_encryption_version_is_rejected():
     sealed = bytearray(keyring().seal(b"x", b""))
     sealed[0] = 2
     with pytest.raises(WireError):
         keyring().open(bytes(sealed), b"")
 
 
-def test_padded_envelope_of_version_zero_opens():
+def test_a_padded_envelope_of_version_zero_decrypts():
     nonce, plain = bytes(12), b"hello"
     padded = plain + bytes((11,)) * 11
     sealed = b"\x00" + nonce + AESGCM(KEY).encrypt(nonce, padded, b"")
@@ -396,7 +396,7 @@ def test_label_is_bound_as_associated_data():
             pool.open(data)
 
 
-def test_bad_keyrings_are_refused():
+def test_bad_keyrings_are_rejected():
     for keys in ([], [bytes(15)], [bytes((number,) * 16) for number in range(65)]):
         with pytest.raises(ConfigError):
             Keyring(keys, lambda: bytes(12))
@@ -438,7 +438,7 @@ def test_the_primary_key_stays_and_only_installed_keys_are_used():
 
 @given(STREAMS, st.booleans(), st.sampled_from(["", "pool"]), st.data())
 @settings(deadline=None)
-def test_streams_read_the_same_however_they_are_cut(message, encrypted, label, data):
+def test_streams_decode_the_same_for_any_chunking(message, encrypted, label, data):
     keys = keyring() if encrypted else None
     encoded = encode_stream(message, keyring=keys, label=label)
     decoder = StreamDecoder(keyring=keys, label=label)
@@ -480,7 +480,7 @@ def test_compressed_push_pull_reads_as_go_sends_it():
     assert StreamDecoder(keyring=None, label="").feed(compressed) == push_pull
 
 
-def test_user_message_stream_reads():
+def test_a_user_message_stream_is_decoded():
     data = bytes((Kind.USER,)) + pack({"UserMsgLen": 5}) + b"hello"
     assert StreamDecoder(keyring=None, label="").feed(data) == StreamUser(b"hello")
 
@@ -494,12 +494,12 @@ def test_user_message_stream_reads():
         {"Nodes": 1.5, "UserStateLen": 0, "Join": True},
     ],
 )
-def test_push_pull_that_claims_too_much_is_refused(header):
+def test_push_pull_that_claims_too_much_is_rejected(header):
     with pytest.raises(WireError):
         StreamDecoder(keyring=None, label="").feed(bytes((Kind.PUSH_PULL,)) + pack(header))
 
 
-def test_endless_stream_is_refused_at_its_limit():
+def test_endless_stream_is_rejected_at_its_limit():
     decoder = StreamDecoder(keyring=None, label="")
     decoder.feed(bytes((Kind.PUSH_PULL,)) + pack({"Nodes": 0, "UserStateLen": STREAM_BYTES_MAX, "Join": True}))
     for _ in range(STREAM_BYTES_MAX // (1024 * 1024) - 1):
@@ -519,12 +519,12 @@ def test_member_with_an_odd_name_is_left_out_of_a_push_pull():
     assert [problem.reason for problem in message.problems] == ["name"]
 
 
-def test_plain_stream_is_refused_by_an_encrypted_pool():
+def test_plain_stream_is_rejected_by_an_encrypted_pool():
     with pytest.raises(WireError):
         StreamDecoder(keyring=keyring(), label="").feed(encode_stream(Ack(1), keyring=None, label=""))
     with pytest.raises(WireError):
         StreamDecoder(keyring=None, label="").feed(encode_stream(Ack(1), keyring=keyring(), label=""))
 
 
-def test_msgpack_here_is_the_old_format_both_ways():
+def test_msgpack_uses_the_old_format_both_ways():
     assert msgpack.unpackb(pack({"k": b"v", "s": "t"}), raw=True) == {b"k": b"v", b"s": b"t"}

@@ -18,7 +18,7 @@ from mesh.gossip.stream import PushPull
 from tests.mesh.gossip.gossip_conversation import Conversation, alive, gossiped
 
 
-def test_leave_intent_makes_the_silent_member_left():
+def test_a_leave_intent_marks_a_silent_member_as_left():
     talk = Conversation("b")
     talk.serf(LeaveIntent(5, "b"))
     assert talk.status("b") == "leaving"
@@ -27,13 +27,13 @@ def test_leave_intent_makes_the_silent_member_left():
     assert [type(o) for o in talk.outputs() if isinstance(o, MemberLeft | MemberFailed)] == [MemberLeft]
 
 
-def test_self_declared_death_is_left_even_if_its_intent_was_lost():
+def test_a_self_declared_death_counts_as_left_even_if_its_intent_was_lost():
     talk = Conversation("b")
     talk.hear(Dead(1, "b", "b"))
     assert talk.status("b") == "left"
 
 
-def test_intent_heard_before_its_member_counts_when_it_comes():
+def test_an_intent_received_before_its_member_applies_when_it_joins():
     talk = Conversation()
     talk.serf(LeaveIntent(5, "b"))
     talk.hear(alive("b"))
@@ -66,7 +66,7 @@ def test_older_intents_are_ignored_and_not_passed_on():
     assert not any(isinstance(message, User) for message in gossiped(talk.wait(1)))
 
 
-def test_two_leaves_for_one_member_do_not_chase_each_other():
+def test_two_leave_intents_for_one_member_are_not_rebroadcast_forever():
     talk = Conversation("b")
     talk.serf(LeaveIntent(5, "b"))
     talk.serf(LeaveIntent(7, "b"))
@@ -86,7 +86,7 @@ def test_late_copy_of_an_older_intent_does_not_displace_the_prune_that_followed_
     assert set(said) == {LeaveIntent(6, "b", prune=True)}
 
 
-def test_member_refutes_a_leave_it_did_not_mean():
+def test_a_member_refutes_a_leave_that_it_did_not_send():
     talk = Conversation("b")
     talk.serf(LeaveIntent(50, "me"))
     said = [decode_serf(m.payload) for m in gossiped(talk.wait(1)) if isinstance(m, User)]
@@ -119,7 +119,7 @@ def test_user_events_and_queries_are_passed_on_once():
     assert talk.node.statistics()["event_time"] == talk.node.statistics()["query_time"] == "5"
 
 
-def test_relayed_answers_go_to_members_only():
+def test_relayed_responses_go_only_to_members():
     talk = Conversation("b")
     for host in ("10.0.0.98", "198.51.100.7"):
         header = pack({"DestAddr": {"IP": address_of(host), "Port": 7946, "Zone": ""}, "DestName": "b"})

@@ -29,7 +29,7 @@ from mesh.gossip.suspicion import suspicion_min_s, suspicion_timeout_s
 from tests.mesh.gossip.gossip_conversation import Conversation, alive, entry, gossiped
 
 
-def test_ping_is_acked_where_it_asks_for_it():
+def test_a_ping_is_acked_at_its_source_address():
     talk = Conversation()
     talk.hear(Ping(9, "me", address_of("10.0.0.50"), 777, "x"))
     talk.hear(Ping(10, "me"), source=("10.0.0.60", 888))
@@ -43,7 +43,7 @@ def test_ping_for_another_name_is_not_acked():
     assert talk.node.counters["misdirected"] == 1
 
 
-def test_strangers_get_no_rumours_with_their_ack():
+def test_unknown_nodes_get_no_broadcasts_with_their_ack():
     talk = Conversation("b")
     talk.hear(alive("c"))
     talk.hear(Ping(9, "me"), source=("198.51.100.1", 1))
@@ -51,7 +51,7 @@ def test_strangers_get_no_rumours_with_their_ack():
     assert len(packet) <= len(encode(Ping(9, "me")))
 
 
-def test_members_get_rumours_with_their_ack():
+def test_members_get_broadcasts_with_their_ack():
     talk = Conversation("b")
     talk.hear(alive("c"))
     talk.hear(Ping(9, "me"), source=("10.0.0.98", 7946))
@@ -60,7 +60,7 @@ def test_members_get_rumours_with_their_ack():
     assert alive("c") in messages
 
 
-def test_a_packet_of_many_pings_is_answered_once():
+def test_a_packet_of_many_pings_gets_one_reply():
     talk = Conversation("b")
     pings = compound([encode(Ping(number, "me", address_of("192.0.2.1"), 53, "x")) for number in range(255)])
     talk.node.receive_datagram(pings, ("10.0.0.98", 7946), talk.now)
@@ -78,7 +78,7 @@ def test_relay_pings_the_target_and_passes_the_ack_on():
     assert not any(isinstance(message, Nack) for message in gossiped(talk.wait(1)))
 
 
-def test_relay_says_nack_before_the_asker_gives_up():
+def test_a_relay_sends_a_nack_before_the_requester_times_out():
     talk = Conversation("b", "c")
     started = talk.now
     talk.hear(IndirectPing(5, address_of("10.0.0.99"), 7946, "c", True, address_of("10.0.0.98"), 7946, "b"))
@@ -88,7 +88,7 @@ def test_relay_says_nack_before_the_asker_gives_up():
     assert said == [Nack(5)]
 
 
-def test_relaying_is_capped_per_asker():
+def test_relaying_is_limited_per_requester():
     talk = Conversation("b", "c")
     request = IndirectPing(5, address_of("10.0.0.99"), 7946, "c", True)
     talk.hear(*[request] * 1000)
@@ -113,7 +113,7 @@ def probe_of(talk: Conversation, name: str) -> Ping:
     raise AssertionError(f"{name} is never probed")
 
 
-def test_silent_member_is_asked_through_relays_and_over_tcp_then_suspected_then_dead():
+def test_a_silent_member_is_probed_indirectly_and_over_tcp_then_suspected_then_dead():
     talk = Conversation("b", "c", "d", "e", "f")
     ping = probe_of(talk, "b")
     outputs = talk.wait(LAN.probe_timeout_s)
@@ -127,7 +127,7 @@ def test_silent_member_is_asked_through_relays_and_over_tcp_then_suspected_then_
     assert talk.status("b") == "alive"
 
 
-def test_nacks_spare_our_own_health():
+def test_nacks_keep_the_local_health_score():
     scores = {}
     for nacks in (0, 3):
         talk = Conversation("b", "c", "d", "e", "f")
@@ -183,7 +183,7 @@ def test_a_suspect_confirms_nothing():
 
 
 @pytest.mark.parametrize(("accused", "seconds"), [(False, 4), (True, 24)])
-def test_a_node_that_is_accused_itself_declares_nobody_dead_alone_before_the_longest_time(accused, seconds):
+def test_an_accused_node_waits_the_maximum_time_before_declaring_a_death_alone(accused, seconds):
     talk = Conversation("b", "c")  # too small a pool for confirmations: the minimum would hold at once
     talk.hear(Suspect(1, "b", "me"))
     if accused:
@@ -195,7 +195,7 @@ def test_a_node_that_is_accused_itself_declares_nobody_dead_alone_before_the_lon
     assert talk.status("b") == "failed"
 
 
-def test_a_node_that_is_accused_itself_waits_though_others_confirm_as_they_may_be_as_deaf():
+def test_an_accused_node_waits_despite_confirmations():
     talk = Conversation("b", "c", "d", "e", "f")
     talk.hear(*[Suspect(1, "b", accuser) for accuser in ("me", "d", "e")])
     talk.wait(3.5)
@@ -215,7 +215,7 @@ def test_a_node_that_is_accused_itself_waits_though_others_confirm_as_they_may_b
         ([60, 60, 60, 60], 4),  # restarted each time: an agent's first incarnation is the time of day
     ],
 )
-def test_who_returns_from_the_dead_may_stay_silent_for_longer_unless_it_was_restarted(raised_by, seconds):
+def test_a_member_that_refuted_its_death_gets_a_longer_timeout_unless_it_restarted(raised_by, seconds):
     talk = Conversation("b", "c", "d", "e", "f")
     incarnation = 1
     for step in raised_by:
@@ -226,7 +226,7 @@ def test_who_returns_from_the_dead_may_stay_silent_for_longer_unless_it_was_rest
     assert talk.record("b").suspicion.deadline - talk.now == pytest.approx(seconds)
 
 
-def test_every_member_has_three_observers_who_come_by_every_six_rounds():
+def test_every_member_is_probed_by_three_observers_every_six_rounds():
     names = set("bcdefghijklmnopqrstu")
     observers: Counter[str] = Counter()
     for name in names:
@@ -250,7 +250,7 @@ def test_a_silent_member_is_pinged_again_before_it_is_suspected():
     assert talk.record("b").state == NodeState.ALIVE
 
 
-def test_a_storm_of_our_own_accusations_skips_a_round_of_probing():
+def test_many_local_accusations_skip_a_round_of_probing():
     talk = Conversation(*"bcdefghijklmn")
     dead = tuple(entry(name, NodeState.DEAD) for name in "bcdefghijk")
     talk.node.receive_push_pull_reply(PushPull(False, dead, b""), "10.0.0.109", talk.now)
@@ -258,7 +258,7 @@ def test_a_storm_of_our_own_accusations_skips_a_round_of_probing():
     assert pings == [False, True, True]
 
 
-def test_suspicion_formula_is_lifeguards():
+def test_the_suspicion_formula_matches_lifeguard():
     assert suspicion_min_s(multiplier=4, members=1000, probe_interval_s=1.0) == pytest.approx(12.0)
     assert suspicion_timeout_s(confirmations=0, expected=0, min_s=4, max_s=24) == 4
     values = [suspicion_timeout_s(confirmations=n, expected=2, min_s=4, max_s=24) for n in range(3)]
@@ -273,7 +273,7 @@ def test_refutation_clears_the_suspicion():
     assert talk.record("b").suspicion is None
 
 
-def test_member_refutes_a_suspicion_and_a_death_of_its_own():
+def test_a_member_refutes_its_own_suspicion_and_death():
     for accusation in (Suspect(3, "me", "b"), Dead(3, "me", "b")):
         talk = Conversation("b", "c")
         talk.hear(accusation)
@@ -294,7 +294,7 @@ def test_forged_death_at_the_highest_incarnation_is_refuted_without_wrapping():
     assert talk.node.counters["field"] == 1
 
 
-def test_after_a_stall_of_ours_nobody_is_declared_dead_at_once():
+def test_no_member_is_declared_dead_immediately_after_a_local_stall():
     talk = Conversation("b", "c", "d")
     talk.hear(Suspect(1, "b", "c"))
     talk.wait(1)

@@ -54,7 +54,7 @@ def pool(count=5, **how):
     return world, hosts
 
 
-def test_everybody_meant_is_asked_once_and_the_query_ends_with_the_last_answer():
+def test_each_matching_member_is_queried_once_and_the_last_response_ends_the_query():
     world, hosts = pool(seed=1)
     identity = ask(world, hosts[0], "load", b"now", tags={"role": "^n[123]$"}, wants_ack=True)
     world.run_for(1.5)
@@ -71,7 +71,7 @@ def test_everybody_meant_is_asked_once_and_the_query_ends_with_the_last_answer()
     assert ended_at(hosts[0], identity) == pytest.approx(world.now, abs=0.1)
 
 
-def test_a_query_without_answers_ends_with_its_time_and_late_answers_are_refused():
+def test_a_query_without_responses_times_out_and_late_ones_are_rejected():
     world, hosts = pool(seed=2)
     identity = ask(world, hosts[0], "load", nodes=["n1", "nobody"])
     asked_at = world.now
@@ -81,7 +81,7 @@ def test_a_query_without_answers_ends_with_its_time_and_late_answers_are_refused
         hosts[1].node.queries.answer(received(hosts[1])[0], b"late", world.now)
 
 
-def test_relays_bring_answers_past_a_broken_link():
+def test_relays_carry_responses_past_a_broken_link():
     world, hosts = pool(seed=3)
     world.network.cut(["n1"], ["n0"])
     identity = ask(world, hosts[0], "ping-me", nodes=["n1"], wants_ack=True, relay_factor=2)
@@ -89,7 +89,7 @@ def test_relays_bring_answers_past_a_broken_link():
     assert acks(hosts[0], identity) == {"n1"}
 
 
-def test_what_cannot_travel_is_refused():
+def test_an_oversized_query_is_rejected():
     world, hosts = pool(seed=4)
     with pytest.raises(LimitExceeded, match="exceeds the limit of 1024"):
         ask(world, hosts[0], "load", b"x" * 1024)
@@ -104,7 +104,7 @@ def test_what_cannot_travel_is_refused():
         hosts[1].node.queries.answer(received(hosts[1])[0], b"x" * 1024, world.now)
 
 
-def test_keys_are_rotated_while_members_keep_hearing_each_other():
+def test_members_stay_connected_during_a_key_rotation():
     world, hosts = pool(seed=5, keys=(KEY,))
     for action, key in (("install-key", NEW_KEY), ("use-key", NEW_KEY), ("remove-key", KEY)):
         identity = ask(world, hosts[0], f"_serf_{action}", encode_key_request(key))
@@ -143,7 +143,7 @@ def test_keys_that_cannot_be_changed_leave_the_ring_as_it_was(keys, action, payl
         assert KeyAnswer.decode(listed).keys == (base64.b64encode(KEY).decode(),)
 
 
-def test_a_key_that_cannot_be_kept_is_an_error_to_who_changes_it():
+def test_a_key_that_cannot_be_stored_is_an_error_for_the_requester():
     kept = []
 
     def keep(keys):
@@ -159,7 +159,7 @@ def test_a_key_that_cannot_be_kept_is_an_error_to_who_changes_it():
     assert kept == [(KEY, NEW_KEY), (NEW_KEY, KEY)]
 
 
-def test_owners_of_a_name_are_counted_and_nonsense_is_not():
+def test_name_conflict_votes_are_counted_and_invalid_ones_ignored():
     member = Member("n1", "10.0.0.1", 8301, {}, "alive", 1, 5, 2, 2, 5, 4)
     layer = SimpleNamespace(member=lambda name: member, local_name="n0")
     answer = InternalQueries(layer, None, keep_nowhere).answer("conflict", b"n1")

@@ -20,17 +20,17 @@ query-clock: 99999999999999999999
 times = st.integers(0, LAMPORT_MAX)
 
 
-def test_a_file_of_serf_s_is_read_line_by_line():
+def test_a_serf_snapshot_is_read_line_by_line():
     assert decode_snapshot(SERF) == Snapshot({"web 2": "[fd00::1]:8301", "web-3": "10.0.0.3:8301"}, Clocks(12, 7, 0))
     assert decode_snapshot(SERF + "leave\n") == Snapshot()
 
 
 @given(st.dictionaries(st.from_regex(r"[a-z.-]{1,9}", fullmatch=True), st.just("10.0.0.1:1")), times, times, times)
-def test_what_is_written_is_read_again(peers, members, events, queries):
+def test_a_snapshot_round_trips(peers, members, events, queries):
     snapshot = Snapshot(peers, Clocks(members, events, queries))
     assert decode_snapshot(encode_snapshot(snapshot)) == snapshot
 
 
 @given(st.text())
-def test_any_text_is_some_snapshot(text):
+def test_any_text_loads_as_a_snapshot(text):
     decode_snapshot(text)

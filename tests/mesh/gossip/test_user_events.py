@@ -15,7 +15,7 @@ def fire(world, name, event, payload=b""):
     world.tell(name, lambda node, now: node.fire_event(event, payload, now=now))
 
 
-def test_every_member_hears_an_event_once_even_over_a_lossy_network():
+def test_every_member_receives_an_event_once_even_over_a_lossy_network():
     world = CheckedWorld(seed=1, loss=0.1, duplication=0.1)
     hosts = world.start_pool(8)
     world.run_for(15)
@@ -46,7 +46,7 @@ def test_an_event_missed_in_a_partition_comes_with_the_next_full_exchange_but_no
     assert heard(newcomer) == [("next", b"")]
 
 
-def test_an_event_that_no_packet_carries_is_refused():
+def test_an_event_too_large_for_a_packet_is_rejected():
     world = CheckedWorld(seed=3)
     world.start("n0")
     with pytest.raises(LimitExceeded, match="513 bytes"):

@@ -17,7 +17,7 @@ WHOLE = (
 
 
 @given(st.lists(st.integers(0, 10_000), max_size=40))
-def test_requests_do_not_depend_on_how_they_are_cut(cuts):
+def test_request_parsing_does_not_depend_on_chunking(cuts):
     assert feed(WHOLE, cuts, ServerConnection()) == merged(events_of(WHOLE))
 
 
@@ -26,7 +26,7 @@ def test_requests_do_not_depend_on_how_they_are_cut(cuts):
     st.lists(st.tuples(st.integers(0, len(WHOLE) - 1), st.integers(0, 255)), min_size=1, max_size=3),
     st.lists(st.integers(0, 10_000), max_size=10),
 )
-def test_mutated_requests_never_raise_and_agree_over_cuts(changes, cuts):
+def test_mutated_requests_never_raise_and_parse_alike_for_any_chunking(changes, cuts):
     data = bytearray(WHOLE)
     for position, value in changes:
         data[position] = value
@@ -69,7 +69,7 @@ RESPONSES = (
 
 
 @given(st.lists(st.integers(0, 10_000), max_size=30))
-def test_responses_do_not_depend_on_how_they_are_cut(cuts):
+def test_response_parsing_does_not_depend_on_chunking(cuts):
     assert feed(RESPONSES, cuts, client_for()) == merged(client_for().receive_data(RESPONSES))
 
 

@@ -46,7 +46,7 @@ def test_a_trailer_that_a_server_might_trust_as_a_header_rejects_the_request(nam
 @pytest.mark.parametrize(
     "trailer", [b"a b: c", b"a : b", b": b", b"a", b" a: b", b"a: b\r\n c", b"a: b\nc: d", b"a: \0", b"a: \x7f", b"\n"]
 )
-def test_a_trailer_that_is_no_field_is_refused(trailer):
+def test_a_malformed_trailer_is_rejected(trailer):
     assert status_of(request(CHUNKED, body=b"1\r\na\r\n0\r\n" + trailer + b"\r\n\r\n")) == 400
 
 

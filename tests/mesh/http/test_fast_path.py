@@ -45,7 +45,7 @@ def _outcome(connection, data):
 
 
 @pytest.mark.sources
-def test_requests_are_read_alike(monkeypatch):
+def test_the_fast_path_parses_requests_like_the_full_parser(monkeypatch):
     heads = list(_heads(STARTS, ("Host: a", "Accept: */*", "X-Y: z")))
     quick = [_outcome(ServerConnection(), head) for head in heads]
     assert sum(fast_path.read_request(head[:-2]) is not None for head in heads) > 300
@@ -55,7 +55,7 @@ def test_requests_are_read_alike(monkeypatch):
 
 
 @pytest.mark.sources
-def test_responses_are_read_alike(monkeypatch):
+def test_the_fast_path_parses_responses_like_the_full_parser(monkeypatch):
     heads = list(_heads(STATUSES, ("Server: a", "Date: now", "Content-Length: 2")))
     asked = RequestHead(b"GET", b"/", None, b"a", ())
 
@@ -71,7 +71,7 @@ def test_responses_are_read_alike(monkeypatch):
         assert outcome == _outcome(client(), head), head
 
 
-def test_credentials_are_not_remembered():
+def test_credentials_are_not_cached():
     head = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: Basic c2VjcmV0\r\nCookie: id=secret\r\n\r\n"
     for _ in range(3):
         request = ServerConnection().receive_data(head)[0]
@@ -80,7 +80,7 @@ def test_credentials_are_not_remembered():
     assert not [one for one in kept if b"c2VjcmV0" in one or b"secret" in one]
 
 
-def test_what_is_remembered_is_bounded():
+def test_the_cache_is_bounded():
     for number in range(2 * fast_path.LINES_KEPT_MAX + 10):
         head = b"GET /%d HTTP/1.1\r\nHost: a%d\r\nX-%d: 1\r\nY: %01000d\r\n\r\n" % (number, number, number, number)
         assert fast_path.read_request(head) is not None

@@ -32,14 +32,14 @@ from mesh.http.path import PathPolicy, PathRedirect, normalize_path
         (b"/%252e%252e/a", b"/%252e%252e/a"),
     ],
 )
-def test_canonical(path, expected):
+def test_paths_are_normalized(path, expected):
     assert normalize_path(path) == expected
 
 
 MERGING = PathPolicy(merge_slashes=True)
 
 
-def test_slashes_merge_when_asked():
+def test_slashes_are_merged_if_configured():
     assert normalize_path(b"//a///b//", MERGING) == b"/a/b/"
     assert normalize_path(b"/a//../b", MERGING) == b"/b"
     assert normalize_path(b"/a//../b") == b"/a/b"
@@ -56,7 +56,7 @@ def test_slashes_merge_when_asked():
         (b"/a%2f%2fb", b"/a%2F%2Fb", b"/a//b"),
     ],
 )
-def test_escaped_slashes_are_what_the_policy_says(path, kept, unescaped):
+def test_escaped_slashes_follow_the_policy(path, kept, unescaped):
     assert normalize_path(path, PathPolicy(escaped_slashes="keep")) == kept
     assert normalize_path(path, PathPolicy(escaped_slashes="unescape")) == unescaped
     if kept == unescaped:
@@ -70,7 +70,7 @@ def test_escaped_slashes_are_what_the_policy_says(path, kept, unescaped):
     assert redirect.value.path == unescaped
 
 
-def test_unescaped_slashes_merge_after_that():
+def test_slashes_are_merged_after_unescaping():
     assert normalize_path(b"/a%2F%2f/b", PathPolicy(merge_slashes=True, escaped_slashes="unescape")) == b"/a/b"
 
 
@@ -80,7 +80,7 @@ def test_a_redirect_never_names_another_host(path):
         normalize_path(path, PathPolicy(escaped_slashes="redirect"))
 
 
-def test_backslashes_are_slashes_or_refused():
+def test_backslashes_are_slashes_or_rejected():
     assert normalize_path(b"/a\\b") == b"/a/b"
     strict = PathPolicy(escaped_slashes="unescape", backslashes="reject")
     for path in (b"/a\\b", b"/a%5Cb"):
@@ -91,7 +91,7 @@ def test_backslashes_are_slashes_or_refused():
 @pytest.mark.parametrize(
     "path", [b"/..", b"/../a", b"/a/../..", b"/%2e%2e/a", b"/a%00b", b"/a%", b"/a%zz", b"/%%32e%%32e/a"]
 )
-def test_refused(path):
+def test_invalid_paths_are_rejected(path):
     with pytest.raises(ProtocolError):
         normalize_path(path)
 
@@ -131,7 +131,7 @@ def test_normalising_twice_changes_nothing(pieces, policy):
 
 
 @given(PIECES, POLICIES)
-def test_the_bytes_judged_are_the_bytes_sent_and_read_as_the_same_again(pieces, policy):
+def test_the_authorized_path_is_the_forwarded_path_and_parses_the_same_again(pieces, policy):
     sent = b"GET /%b?q HTTP/1.1\r\nHost: a\r\n\r\n" % b"".join(pieces)
     head = ServerConnection(policy).receive_data(sent)[0]
     if isinstance(head, Rejected):
@@ -142,7 +142,7 @@ def test_the_bytes_judged_are_the_bytes_sent_and_read_as_the_same_again(pieces, 
     assert ServerConnection(policy).receive_data(forwarded)[0].path == head.path
 
 
-def test_a_receiver_answers_with_the_redirect():
+def test_the_receiver_responds_with_the_redirect():
     connection = ServerConnection(PathPolicy(escaped_slashes="redirect"))
     (rejected,) = connection.receive_data(b"GET /a%2Fb?c=%2F HTTP/1.1\r\nHost: a\r\n\r\n")
     answer = connection.reject(rejected)
@@ -151,7 +151,7 @@ def test_a_receiver_answers_with_the_redirect():
 
 
 @given(st.lists(st.sampled_from(["a", "b", ".", "..", "c"]), max_size=8))
-def test_agrees_with_a_naive_version(segments):
+def test_normalization_agrees_with_a_naive_implementation(segments):
     path = "/" + "/".join(segments)
     depth = 0
     for segment in segments:

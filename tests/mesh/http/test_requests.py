@@ -94,7 +94,7 @@ REFUSED = [  # (corpus row of RFC 9112 and 9110 violations, input, status)
 
 
 @pytest.mark.parametrize(("data", "status"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
-def test_refused(data, status):
+def test_invalid_requests_are_rejected(data, status):
     connection = ServerConnection()
     events = connection.receive_data(data)
     assert isinstance(events[-1], Rejected)
@@ -107,7 +107,7 @@ def test_refused(data, status):
 
 
 @pytest.mark.parametrize(("data", "status"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])
-def test_refused_whatever_the_pieces(data, status):
+def test_invalid_requests_are_rejected_for_any_chunking(data, status):
     connection = ServerConnection()
     events = [event for value in data for event in connection.receive_data(bytes((value,)))]
     assert isinstance(events[-1], Rejected)
@@ -130,14 +130,14 @@ ACCEPTED = [
 
 
 @pytest.mark.parametrize(("data", "body"), [row[1:] for row in ACCEPTED], ids=[row[0] for row in ACCEPTED])
-def test_accepted(data, body):
+def test_valid_requests_are_accepted(data, body):
     events = events_of(data)
     assert isinstance(events[0], RequestHead)
     assert events[-1] is END
     assert b"".join(event for event in events if type(event) is bytes) == body
 
 
-def test_head_says_what_was_asked():
+def test_the_parsed_head_has_the_requests_fields():
     (head, end) = events_of(
         request(b"X-A:  b c\t", b"Connection: keep-alive, X-Hop", b"X-Hop: 1", b"TE: trailers", b"Keep-Alive: 5",
                 b"Proxy-Connection: x", b"Upgrade: h2c", b"HTTP2-Settings: x", start=b"PUT /a/./b?c=d HTTP/1.1"),
@@ -147,7 +147,7 @@ def test_head_says_what_was_asked():
     assert head.target == b"/a/b?c=d"
 
 
-def test_security_headers_cannot_be_shed_by_naming_them_hop_by_hop():
+def test_security_headers_cannot_be_stripped_by_naming_them_hop_by_hop():
     (head, _) = events_of(request(b"Connection: authorization, x-forwarded-for, x-mine", b"Authorization: a",
                                   b"X-Forwarded-For: 1.2.3.4", b"X-Mine: 1"))  # fmt: skip
     assert head.headers == ((b"authorization", b"a"), (b"x-forwarded-for", b"1.2.3.4"))
@@ -171,7 +171,7 @@ def test_max_forwards_counts_down_for_options_alone(value, outcome):
         assert events_of(data)[0].headers == ((b"max-forwards", outcome),)
 
 
-def test_empty_lines_behind_a_message_begin_nothing():
+def test_empty_lines_after_a_message_start_no_request():
     connection = ServerConnection()
     connection.receive_data(request() + b"\r\n")
     assert not connection.mid_message
@@ -190,7 +190,7 @@ def test_h2c_upgrade_is_stripped_and_its_body_stays_a_body(framing):
     assert events[0].upgrade == b""
 
 
-def test_many_stripped_upgrades_in_one_read():
+def test_many_stripped_upgrades_in_one_read_are_parsed():
     events = events_of(request(b"Connection: upgrade", b"Upgrade: h2c") * 1000)
     assert len(events) == 2000
 
@@ -217,7 +217,7 @@ def test_pipelined_requests_before_a_bad_one_are_delivered():
     assert isinstance(events[-1], Rejected)
 
 
-def test_a_head_that_never_ends_is_refused():
+def test_a_head_that_never_ends_is_rejected():
     connection = ServerConnection()
     connection.receive_data(b"GET / HTTP/1.1\r\nHost: a\r\nA: ")
     fed = 0
@@ -228,7 +228,7 @@ def test_a_head_that_never_ends_is_refused():
     assert fed <= HEAD_BYTES_MAX + 1000
 
 
-def test_end_of_stream():
+def test_the_end_of_the_stream_is_reported():
     assert ServerConnection().receive_eof() == []
     connection = ServerConnection()
     connection.receive_data(request())

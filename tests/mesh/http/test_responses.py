@@ -33,7 +33,7 @@ def test_bad_responses_are_502_and_end_the_connection(data, method):
     assert not connection.idle
 
 
-def test_response_bodies():
+def test_response_bodies_are_framed_correctly():
     connection = client_for()
     events = connection.receive_data(b"HTTP/1.1 200 OK\r\nX: y\r\nContent-Length: 2\r\n\r\nok")
     assert events == [ResponseHead(200, ((b"x", b"y"),), 2), b"ok", END]
@@ -77,7 +77,7 @@ def test_bytes_after_a_response_make_the_connection_unusable():
     assert isinstance(connection.receive_data(b"x")[0], Rejected)
 
 
-def test_keep_alive_of_responses():
+def test_a_response_determines_keep_alive():
     for data, idle in [
         (b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", False),
         (b"HTTP/1.0 200 OK\r\nContent-Length: 0\r\n\r\n", False),
@@ -100,7 +100,7 @@ def test_accepted_upgrade_hands_over_the_rest():
     assert connection.unparsed == b"\x81\x00"
 
 
-def test_one_100_reaches_whoever_asked_for_it_and_none_anybody_else():
+def test_only_a_client_that_expects_100_gets_one():
     interim = b"HTTP/1.1 100 Continue\r\n\r\n" * 3 + b"HTTP/1.1 103 Early Hints\r\n\r\n"
     final = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
     for expects, statuses in [(True, [100, 103, 200]), (False, [103, 200])]:

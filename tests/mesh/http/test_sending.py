@@ -25,7 +25,7 @@ def asking(**fields):
         *((name, b"1") for name in (b"Content-Length", b"transfer-encoding", b"Connection", b"upgrade", b"TE")),
     ],
 )
-def test_a_header_that_would_not_be_accepted_is_not_sent(header):
+def test_an_invalid_header_is_not_sent(header):
     server, client = ServerConnection(), ClientConnection()
     for _ in range(2):  # what was refused is not remembered as good
         with pytest.raises(ProtocolError):
@@ -42,7 +42,7 @@ def test_a_header_that_would_not_be_accepted_is_not_sent(header):
 
 
 @pytest.mark.parametrize("name", [b"host", b"Expect"])
-def test_what_only_a_request_is_ruled_by_passes_in_a_response(name):
+def test_rules_for_requests_do_not_restrict_responses(name):
     headers = ((name, b"a"),)
     assert name + b": a\r\n" in ServerConnection().send_response(ResponseHead(200, headers, 0), ASKED)
     assert name + b": a\r\n" in ServerConnection().send_informational(ResponseHead(103, headers))
@@ -62,26 +62,26 @@ def test_what_only_a_request_is_ruled_by_passes_in_a_response(name):
         *({"method": method} for method in (b"", b"get", b"GET /", b"G\r\nX: y", b"G:")),
     ],
 )
-def test_a_request_that_would_not_be_accepted_is_not_sent(fields):
+def test_an_invalid_request_is_not_sent(fields):
     with pytest.raises(ProtocolError):
         ClientConnection().send_request(asking(**fields))
 
 
 @pytest.mark.parametrize("status", [-1, 0, 99, 600, 799, 2000])
-def test_a_status_that_is_none_is_not_sent(status):
+def test_an_invalid_status_is_not_sent(status):
     with pytest.raises(ProtocolError):
         ServerConnection().send_response(ResponseHead(status, (), 0), ASKED)
     with pytest.raises(ProtocolError):
         ServerConnection().send_response(ResponseHead(200, (), 0, b"a\r\nb: c"), ASKED)
 
 
-def test_statuses_go_by_their_names():
+def test_statuses_have_their_reason_phrases():
     for status, line in ((410, b"410 Gone"), (412, b"412 Precondition Failed"), (299, b"299 ")):
         answer = ServerConnection().send_response(ResponseHead(status, (), 0), ASKED)
         assert answer.split(b"\r\n")[0] == b"HTTP/1.1 " + line
 
 
-def test_lines_that_are_remembered_as_good_are_bounded():
+def test_the_cache_of_valid_lines_is_bounded():
     for number in range(2 * send.LINES_KEPT_MAX + 10):
         headers = ((b"x-%d" % number, b""), (b"y", b"%01000d" % number))
         ClientConnection().send_request(asking(path=b"/%d" % number, authority=b"a%d" % number, headers=headers))
@@ -90,7 +90,7 @@ def test_lines_that_are_remembered_as_good_are_bounded():
         assert max(map(len, kept)) <= send.LINE_BYTES_MAX
 
 
-def test_long_names_and_lists_are_not_remembered():
+def test_long_names_and_lists_are_not_cached():
     """They could be 60 KB each."""
     lists_known = fields._known_tokens.cache_info().currsize
     name = b"x" * 1000
@@ -103,14 +103,14 @@ def test_long_names_and_lists_are_not_remembered():
     assert fields._known_tokens.cache_info().currsize == lists_known
 
 
-def test_a_request_that_could_have_a_body_says_that_it_has_none():
+def test_an_empty_request_that_could_have_a_body_declares_length_zero():
     sent = {method: ClientConnection().send_request(asking(method=method)) for method in (b"POST", b"OPTIONS", b"GET")}
     assert [b"content-length: 0\r\n" in data for data in sent.values()] == [True, True, False]
     upgrade = ClientConnection().send_request(asking(method=b"POST", upgrade=b"websocket"))
     assert b"content-length" not in upgrade
 
 
-def test_trailers_are_sent_where_they_can_be():
+def test_trailers_are_sent_if_the_framing_allows():
     trailers = ((b"grpc-status", b"0"),)
     client = ClientConnection()
     client.send_request(asking(method=b"POST", chunked=True))
@@ -134,7 +134,7 @@ def test_trailers_are_sent_where_they_can_be():
     "trailer",
     [(b"Content-Length", b"1"), (b"host", b"a"), (b"a b", b"c"), (b"a", b"b\r\nc: d"), (b"x_forwarded_for", b"")],
 )
-def test_a_trailer_that_would_not_be_kept_is_not_sent(trailer):
+def test_a_forbidden_trailer_is_not_sent(trailer):
     client = ClientConnection()
     client.send_request(asking(method=b"POST", chunked=True))
     with pytest.raises(ProtocolError):
@@ -166,7 +166,7 @@ def test_responses_are_framed_by_what_the_request_allows():
     assert sent(ResponseHead(599, (), 0, b"Odd"), modern)[0].startswith(b"HTTP/1.1 599 Odd\r\n")
 
 
-def test_a_body_that_differs_from_its_length_is_our_bug():
+def test_a_body_that_differs_from_its_length_is_an_internal_error():
     asked = RequestHead(b"GET", b"/", None, b"a", ())
     connection = ServerConnection()
     connection.send_response(ResponseHead(200, (), 2), asked)

@@ -88,7 +88,7 @@ def test_keepalive_pings_never_end_a_silent_stream_but_a_flood_does(interval_s, 
     ],
     ids=["cancel", "half-close", "window", "priority"],
 )
-def test_a_client_may_act_on_all_its_streams_at_once(frame_of):
+def test_a_client_may_act_on_all_its_streams_concurrently(frame_of):
     _, server, opened, _ = connected(STREAMS_MAX)
     server.receive(b"".join(frame_of(stream.number) for stream in opened), 60.0)
     assert not server.broken

@@ -11,7 +11,7 @@ from mesh.http2.hpack import Encoder
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_blocks_are_read_as_they_were_meant_while_tables_overflow_and_change_their_size(seed):
+def test_blocks_round_trip_while_tables_overflow_and_resize(seed):
     rng = random.Random(seed)
     encoder, decoder = Encoder(), hpack.Decoder()
     names = (b"x-a", b"X-B", b"accept", b"authorization", b"traceparent", b"date", b":path")
@@ -30,7 +30,7 @@ def test_blocks_are_read_as_they_were_meant_while_tables_overflow_and_change_the
         assert [tuple(field) for field in read] == [(name.lower(), value) for name, value in [*first, *headers]]
 
 
-def test_a_peer_hears_of_each_size_that_its_table_had():
+def test_each_table_size_change_is_signalled_to_the_peer():
     encoder = Encoder()
     encoder.set_limit(0)
     encoder.set_limit(4096)
@@ -38,7 +38,7 @@ def test_a_peer_hears_of_each_size_that_its_table_had():
     assert encoder.encode([(b":method", b"GET")], ()) == b"\x82"
 
 
-def test_a_header_never_passes_for_what_a_request_begins_with():
+def test_a_regular_header_is_never_taken_for_a_pseudo_header():
     encoder = Encoder()
     for _ in range(4):
         encoder.encode([(b":path", b"/good"), (b":method", b"GET")], ())
@@ -47,7 +47,7 @@ def test_a_header_never_passes_for_what_a_request_begins_with():
             encoder.encode([], [field])
 
 
-def test_nothing_is_kept_of_a_long_header_be_it_the_name_that_is():
+def test_a_header_with_a_long_name_or_value_is_not_cached():
     long = b"".join([b"x"] * 50_000)
     references = sys.getrefcount(long)
     Encoder().encode([], [(long, b"1")])

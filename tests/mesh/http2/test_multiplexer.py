@@ -48,7 +48,7 @@ def random_headers(rng):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_requests_of_the_library_arrive_as_they_were_sent(seed):
+def test_requests_from_h2_arrive_unchanged(seed):
     rng = random.Random(seed)
     client, server = library(client=True), ServerMultiplexer()
     client.receive_data(take(server))
@@ -78,7 +78,7 @@ def test_requests_of_the_library_arrive_as_they_were_sent(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_responses_reach_the_library_within_its_windows(seed):
+def test_responses_reach_h2_within_its_windows(seed):
     rng = random.Random(seed)
     client, server = library(client=True), ServerMultiplexer()
     client.receive_data(take(server))
@@ -114,7 +114,7 @@ def test_responses_reach_the_library_within_its_windows(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_both_halves_understand_each_other(seed):
+def test_the_client_and_the_server_interoperate(seed):
     rng = random.Random(seed)
     client, server = ClientMultiplexer(), ServerMultiplexer()
     asked, answered = {}, {}
@@ -154,7 +154,7 @@ def test_both_halves_understand_each_other(seed):
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_no_bytes_raise_anything(seed):
+def test_arbitrary_bytes_never_raise(seed):
     rng = random.Random(seed)
     client = library(client=True)
     server = ServerMultiplexer()
@@ -204,7 +204,7 @@ GET = ((b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":author
         (*GET, (b":unknown", b"1")),
     ],
 )
-def test_a_malformed_head_costs_its_stream_only(fields):
+def test_a_malformed_head_resets_only_its_stream(fields):
     server = connected()
     (delivery,) = server.receive(head_frame(fields))
     assert delivery.fault
@@ -235,7 +235,7 @@ def test_data_beyond_the_content_length_is_never_delivered():
         ([*GET, *[(b"x-%d" % number, b"") for number in range(100)]], 431),
     ],
 )
-def test_what_is_not_served_is_answered(fields, status):
+def test_unsupported_requests_get_an_error_response(fields, status):
     server = connected()
     data = head_frame(fields)
     if len(data) > 16_000:
@@ -247,7 +247,7 @@ def test_what_is_not_served_is_answered(fields, status):
     assert not server.broken
 
 
-def test_crumbs_of_a_cookie_are_joined():
+def test_cookie_crumbs_are_joined():
     (delivery,) = connected().receive(head_frame((*GET, (b"cookie", b"a=1"), (b"x", b"1"), (b"cookie", b"b=2"))))
     assert delivery.head.headers == ((b"cookie", b"a=1; b=2"), (b"x", b"1"))
 
@@ -277,7 +277,7 @@ def flood(frame, count):
     return server.broken
 
 
-def test_frames_that_carry_nothing_end_the_connection_sooner_or_later():
+def test_a_flood_of_empty_frames_ends_the_connection():
     ping = frames.frame_head(8, frames.PING, 0, 0) + b"12345678"
     empty = frames.frame_head(0, frames.DATA, 0, 1)
     assert not flood(ping, 900)
@@ -285,7 +285,7 @@ def test_frames_that_carry_nothing_end_the_connection_sooner_or_later():
         assert "control or empty frames" in flood(frame, 1100)
 
 
-def test_who_gives_up_most_requests_is_found_out():
+def test_a_client_that_cancels_most_requests_is_detected():
     server = connected()
     for number in range(1, 1001, 2):
         server.receive(head_frame(GET, number=number) + frames.reset_frame(number, frames.CANCEL))
@@ -293,7 +293,7 @@ def test_who_gives_up_most_requests_is_found_out():
     assert not server.broken
 
 
-def test_who_ends_streams_that_have_begun_to_answer_is_no_trouble():
+def test_cancelling_streams_after_their_response_began_is_allowed():
     server = connected()
     for number in range(1, 1001, 2):
         (delivery,) = server.receive(head_frame(GET, number=number))
@@ -302,14 +302,14 @@ def test_who_ends_streams_that_have_begun_to_answer_is_no_trouble():
     assert not server.rapid_reset_detected
 
 
-def test_a_header_block_has_an_end():
+def test_a_header_block_is_limited():
     server = connected()
     server.receive(frames.frame_head(0, frames.HEADERS, 0, 1))
     server.receive((frames.frame_head(10, frames.CONTINUATION, 0, 1) + b"\x82" * 10) * 100)
     assert "header block" in server.broken
 
 
-def test_one_entry_referred_to_a_thousand_times_is_not_a_thousand_copies():
+def test_a_thousand_references_to_one_table_entry_are_not_copied():
     server = connected()
     block = b"\x40\x01x\x7f" + bytes((4000 - 127 & 0x7F | 0x80, 4000 - 127 >> 7)) + b"v" * 4000 + b"\xbe" * 10_000
     server.receive(frames.frame_head(len(block), frames.HEADERS, 5, 1) + block)
@@ -317,7 +317,7 @@ def test_one_entry_referred_to_a_thousand_times_is_not_a_thousand_copies():
 
 
 @pytest.mark.parametrize(("allowed", "longest"), [(None, 16_384), (20_000, 20_000), (2**24 - 1, 65_536)])
-def test_frames_are_as_long_as_the_peer_allows_and_no_longer_than_others_can_wait(allowed, longest):
+def test_frame_size_follows_the_peers_limit_and_a_fairness_cap(allowed, longest):
     client = ClientMultiplexer()
     settings = {frames.INITIAL_WINDOW_SIZE: 10**6, **({frames.MAX_FRAME_SIZE: allowed} if allowed else {})}
     client.receive(frames.settings_frame(settings) + frames.window_frame(0, 10**6))
@@ -352,7 +352,7 @@ def test_a_paused_stream_stops_its_sender_and_no_other():
     assert client.has_more
 
 
-def test_many_streams_that_nobody_reads_are_held_within_a_limit():
+def test_many_unread_streams_hold_bounded_memory():
     client, server = ClientMultiplexer(), ServerMultiplexer()
     client.send_control(frames.settings_frame({frames.INITIAL_WINDOW_SIZE: 0}))
     for _ in range(500):
@@ -372,7 +372,7 @@ def test_many_streams_that_nobody_reads_are_held_within_a_limit():
     assert len(server.drained) == 500
 
 
-def test_what_cannot_be_sent_leaves_the_table_of_headers_as_it_was():
+def test_a_failed_send_leaves_the_header_table_unchanged():
     client, server = ClientMultiplexer(), ServerMultiplexer()
     for value in (b"good", b"bad\n", b"good", b"good"):
         head = RequestHead(b"GET", b"/", None, b"a", ((b"x-first", b"%d" % len(value)), (b"x-value", value)))
@@ -386,7 +386,7 @@ def test_what_cannot_be_sent_leaves_the_table_of_headers_as_it_was():
         assert delivery.ended
 
 
-def test_streams_behind_a_goaway_were_refused():
+def test_streams_after_a_goaway_count_as_refused():
     client, server = ClientMultiplexer(), ServerMultiplexer()
     first = client.begin(RequestHead(b"GET", b"/", None, b"a", ()))
     server.receive(client.take())
@@ -409,7 +409,7 @@ def test_streams_beyond_the_limit_are_refused_and_the_others_go_on():
     assert not server.broken
 
 
-def test_streams_that_are_over_leave_nothing_for_the_collector():
+def test_finished_streams_leave_no_reference_cycles():
     client, server = ClientMultiplexer(), ServerMultiplexer()
     stream = client.begin(RequestHead(b"GET", b"/", None, b"a", ()))
     stream.owner = stream

@@ -167,7 +167,7 @@ def case(name, data, code):
         case("a table that is too large", frame(HEADERS, WHOLE, IDLE, b"\x3f\xe2\x1f" + GET), COMPRESSION_ERROR),
     ],
 )
-def test_the_whole_connection_ends(data, code):
+def test_connection_errors_end_the_connection(data, code):
     server = served()
     server.receive(data)
     assert server.broken
@@ -196,7 +196,7 @@ def test_the_whole_connection_ends(data, code):
         ),
     ],
 )
-def test_one_stream_is_reset_and_the_others_go_on(data, code):
+def test_stream_errors_reset_only_one_stream(data, code):
     server = served()
     server.receive(data)
     assert not server.broken
@@ -226,7 +226,7 @@ def test_one_stream_is_reset_and_the_others_go_on(data, code):
         frame(GOAWAY, 0, 0, number(0) + number(0xFF)),
     ],
 )  # fmt: skip
-def test_what_is_allowed_harms_nobody(data):
+def test_valid_frames_cause_no_error(data):
     server = served()
     server.receive(data)
     assert not server.broken
@@ -234,13 +234,13 @@ def test_what_is_allowed_harms_nobody(data):
     assert ENDED in server.streams
 
 
-def test_what_asks_for_an_acknowledgement_gets_it():
+def test_pings_and_settings_are_acknowledged():
     server = served()
     server.receive(frame(PING, 0, 0, b"12345678") + frame(SETTINGS, 0, 0))
     assert sent(server) == [(PING, ACK, 0, b"12345678"), (SETTINGS, ACK, 0, b"")]
 
 
-def test_an_answer_keeps_to_the_windows_of_the_moment():
+def test_a_response_respects_the_current_windows():
     server = served()
     stream = server.streams[ENDED]
     server.receive(frame(SETTINGS, 0, 0, setting(INITIAL_WINDOW_SIZE, 3)))

@@ -31,25 +31,25 @@ def claims(identified, asked=ASKED):
 
 
 @pytest.mark.parametrize(("text", "wanted"), answers().values(), ids=answers().keys())
-def test_a_token_is_answered_as_envoy_does(text, wanted):
+def test_a_jwt_gets_the_same_response_as_in_envoy(text, wanted):
     refusal = Callers([rule()], ASKED).identify(head(bearer(text)), NOW_S).refusal
     assert (None if refusal is None else (refusal.status, str(refusal))) == wanted
 
 
 @pytest.mark.parametrize("kind", sorted(ALGORITHMS))
-def test_every_signature_with_a_private_key_counts(kind):
+def test_every_asymmetric_signature_algorithm_is_accepted(kind):
     callers = Callers([rule(keys=jwks(jwk(kind)))], ASKED)
     assert callers.identify(head(bearer(token(kind))), NOW_S).refusal is None
     assert callers.identify(head(bearer(token(kind)[:-8] + b"AAAAAAAA")), NOW_S).refusal is not None
 
 
-def test_a_request_without_a_token_is_from_nobody():
+def test_a_request_without_a_jwt_has_no_principal():
     identified = Callers([rule()], ASKED).identify(head((b"authorization", b"Basic eA==")), NOW_S)
     assert identified.refusal is None
     assert set(claims(identified).values()) == {None}
 
 
-def test_what_rules_ask_for_is_told_and_nothing_else():
+def test_only_the_claims_that_rules_need_are_exposed():
     identified = Callers([rule()], ASKED).identify(head(bearer(token(scope="read write"))), NOW_S)
     who, groups, scope, role = claims(identified).values()
     assert who == (f"{ISSUER}/ann".encode(),)
@@ -57,7 +57,7 @@ def test_what_rules_ask_for_is_told_and_nothing_else():
     assert len(identified.judged(head()).claims) == len(ASKED)
 
 
-def test_the_application_gets_what_it_is_to_know_and_no_token():
+def test_the_application_gets_the_configured_claims_and_no_jwt():
     told = rule(payload_header="x-payload", claim_headers=(("x-who", ("sub",)), ("x-role", ("perms", "role"))))
     callers = Callers([told], ())
     good = token()
@@ -70,7 +70,7 @@ def test_the_application_gets_what_it_is_to_know_and_no_token():
     assert kept.identify(head(bearer(good)), NOW_S).forwarded(head(bearer(good))).headers == (bearer(good),)
 
 
-def test_tokens_are_found_where_the_rule_says():
+def test_jwts_are_read_from_the_configured_locations():
     places = TokenPlace("header", "x-token"), TokenPlace("query", "jwt"), TokenPlace("cookie", "session")
     callers, good = Callers([rule(places=places)], ASKED), token()
     for request in (
@@ -85,7 +85,7 @@ def test_tokens_are_found_where_the_rule_says():
     assert claims(callers.identify(head(bearer(good)), NOW_S))[ASKED[1]] is None
 
 
-def test_of_several_issuers_one_must_know_the_token():
+def test_one_of_several_issuers_must_verify_the_jwt():
     other = rule(issuer="https://other", keys=jwks(jwk(number=1)))
     callers = Callers([rule(), other], ASKED)
     assert callers.identify(head(bearer(token())), NOW_S).refusal is None
@@ -94,7 +94,7 @@ def test_of_several_issuers_one_must_know_the_token():
     assert callers.identify(head(bearer(token(iss="https://other"))), NOW_S).refusal is not None
 
 
-def test_a_provider_that_does_not_refuse_leaves_the_decision_to_the_rules():
+def test_a_permissive_provider_leaves_the_decision_to_the_rules():
     asked = claim_name("okta"), claim_name("okta", "groups")
     callers = Callers([rule(provider="okta", refuses=False)], asked)
     assert claims(callers.identify(head(bearer(token(sub=None))), NOW_S), asked)[asked[0]] == (f"{ISSUER}/".encode(),)
@@ -103,7 +103,7 @@ def test_a_provider_that_does_not_refuse_leaves_the_decision_to_the_rules():
     assert claims(bad, asked) == dict.fromkeys(asked)
 
 
-def test_an_answer_ends_with_its_token():
+def test_a_cached_result_expires_with_its_jwt():
     callers, request = Callers([rule(skew_s=0)], ASKED), head(bearer(token(nbf=NOW_S)))
     assert str(callers.identify(request, NOW_S - 5).refusal) == "Jwt not yet valid"
     assert callers.identify(request, NOW_S + 1).refusal is None
@@ -111,14 +111,14 @@ def test_an_answer_ends_with_its_token():
     assert str(callers.identify(request, NOW_S + 601).refusal) == "Jwt is expired"
 
 
-def test_a_known_token_is_not_verified_again(monkeypatch):
+def test_a_cached_jwt_is_not_verified_again(monkeypatch):
     callers, request = Callers([rule()], ASKED), head(bearer(token()))
     first = callers.identify(request, NOW_S)
     monkeypatch.setattr("mesh.jwt.callers.verify", None)
     assert callers.identify(request, NOW_S + 1) is first
 
 
-def test_bad_tokens_push_no_good_one_out(monkeypatch):
+def test_invalid_jwts_evict_no_valid_one_from_the_cache(monkeypatch):
     callers, request = Callers([rule()], ASKED), head(bearer(token()))
     first = callers.identify(request, NOW_S)
     for number in range(REMEMBERED_BYTES_MAX // 30_000 + 100):
@@ -127,7 +127,7 @@ def test_bad_tokens_push_no_good_one_out(monkeypatch):
     assert 30_000 * len(callers._refused.entries) < REMEMBERED_BYTES_MAX
 
 
-def test_a_request_has_few_tokens_and_none_without_end():
+def test_the_number_and_size_of_jwts_per_request_are_limited():
     callers = Callers([rule()], ASKED)
     many = head(*[bearer(b"%d" % number) for number in range(TOKENS_MAX + 1)])
     assert "more than" in str(callers.identify(many, NOW_S).refusal)
@@ -152,10 +152,10 @@ def test_without_keys_no_token_is_valid():
         (jwks(*[jwk()] * 101), "more than 100"),
     ],
 )
-def test_a_jwks_without_a_use_is_refused_with_the_reason(text, problem):
+def test_a_jwks_without_usable_keys_is_rejected_with_the_reason(text, problem):
     with pytest.raises(ConfigError, match=problem):
         read_keys(text)
 
 
-def test_keys_of_no_use_are_left_out_beside_others():
+def test_unusable_keys_are_skipped():
     assert [key.key_id for key in read_keys(jwks(jwk(use="enc"), jwk("ES256", "two"), {"kty": "new"}))] == ["two"]

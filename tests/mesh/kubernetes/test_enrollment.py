@@ -122,7 +122,7 @@ def test_a_headless_service_has_no_cluster_ip_and_an_external_name_no_instances(
         ),
     ],
 )
-def test_the_identity_among_several_services(subject, first, problems):
+def test_a_pod_with_several_services_gets_one_identity(subject, first, problems):
     services = (service("b"), service("c"), service("old", age=1), service("oldest", age=2, clusterIPs=["None"]))
     placement = placed(subject, *services, service("x", selector={"tier": "b"}))
     assert (names(placement)[0], len(names(placement)), reasons(placement)) == (f"{first}_shop", 4, problems)
@@ -157,7 +157,7 @@ def test_the_services_of_one_pod_are_limited():
         (pod(metadata={"deletionTimestamp": "2001-01-01T00:00:00Z"}), [False, True]),
     ],
 )
-def test_readiness(subject, readiness):
+def test_readiness_follows_the_pods_state(subject, readiness):
     placement = placed(subject, service("api"), service("peers", publishNotReadyAddresses=True))
     assert [one.is_ready for one in placement.workload.services] == readiness
 
@@ -189,7 +189,7 @@ def test_probe_ports_are_those_that_kubelet_calls_at_the_pod():
         (pod(metadata={"annotations": {"kubernetes.io/config.mirror": "1"}}, **SIDECAR), "static pod"),
     ],
 )
-def test_pods_outside_the_mesh(subject, cause):
+def test_pods_outside_the_mesh_are_not_enrolled(subject, cause):
     placement = placed(subject, service("api"))
     assert (placement.mode, placement.workload) == (None, None)
     assert [cause in problem.message for problem in placement.problems] == ([True] if cause else [])
@@ -204,7 +204,7 @@ def test_pods_outside_the_mesh(subject, cause):
         (pod(within="shop-sidecar-proxy"), CONFIG, "reserved"),
     ],
 )
-def test_rejected_pods(subject, config, cause):
+def test_unsupported_pods_are_rejected(subject, config, cause):
     placement = placed(subject, service("api"), config=config)
     assert placement.workload is None
     assert cause in placement.rejection

@@ -104,7 +104,7 @@ def test_a_container_without_a_hook_of_its_own_stops_after_a_delay(annotations, 
     assert list(hooked["lifecycle"]["preStop"]) == ["httpGet"]
 
 
-def test_a_pod_without_redirection_stays_so_when_its_annotation_is_removed():
+def test_a_pod_without_redirection_stays_unredirected_when_its_annotation_is_removed():
     injected = inject(pod({"mesh/transparent-proxy": "false"}, securityContext={"runAsUser": SIDECAR_UID}))
     assert (init_names(injected), probes_of(injected).is_local) == (["mesh-sidecar"], True)
     running = msgspec.convert({"spec": injected["spec"]}, Pod)

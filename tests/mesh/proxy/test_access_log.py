@@ -185,13 +185,13 @@ def text(operators, logged=None, *, ended_at=100.1385):
         ('COALESCE({"operators":["REQUESTED_SERVER_NAME","METADATA"]})', "-"),
     ],
 )  # fmt: skip
-def test_operators_in_a_text_line(operator, shown):
+def test_operators_are_expanded_in_a_text_line(operator, shown):
     name, _, length = operator.partition("):")
     wanted = f"%{operator}%" if not length else f"%{name}):{length}%"
     assert text(wanted) == shown
 
 
-def test_what_did_not_happen_is_missing():
+def test_values_that_do_not_apply_are_logged_as_missing():
     failed = exchange(
         status=503, flags="URX,UF", sent_at=0.0, response_at=0.0, request_ended_at=0.0, response_head=None, trailers=(),
         caller=None, far=None, endpoint_host="", hosts_tried=(), attempts=0, upstream_failure="connection refused",
@@ -231,7 +231,7 @@ def test_envoys_default_line_cannot_be_forged():
     assert envoy_line()(forged, 100.1385, OFFSET_S).decode() == expected + "\n"
 
 
-def test_presets_and_literal_percent_signs():
+def test_presets_and_literal_percent_signs_are_formatted():
     lines = {
         name: compile_log(name, "", SURROUNDINGS)(exchange(), 100.1385, OFFSET_S) for name in ("", "envoy", "istio")
     }
@@ -286,7 +286,7 @@ def test_json_values_are_typed_nested_and_null_when_missing():
         ("x" * (FORMAT_CHARACTERS_MAX + 1), "the limit is"),
     ],
 )
-def test_a_bad_text_format_is_refused_with_its_place(given, reason):
+def test_a_bad_text_format_is_rejected_with_its_position(given, reason):
     with pytest.raises(ConfigError) as error:
         compile_log(given, "", SURROUNDINGS)
     assert reason in str(error.value)
@@ -302,7 +302,7 @@ def test_a_bad_text_format_is_refused_with_its_place(given, reason):
         ('{"a":' + "[" * 20 + "]" * 20 + "}", "levels"),
     ],
 )
-def test_a_bad_json_format_is_refused_with_its_key(given, reason):
+def test_a_bad_json_format_is_rejected_with_its_key(given, reason):
     with pytest.raises(ConfigError) as error:
         compile_log("", given, SURROUNDINGS)
     assert reason in str(error.value)
@@ -339,7 +339,7 @@ def test_no_request_breaks_a_line(path, query, agent, authority, flags, took_s, 
 
 
 @given(st.text(alphabet='%REQ(:PATH)?x0123 STAR_IME{}\n"\\', max_size=60))
-def test_any_format_is_compiled_or_refused(given_format):
+def test_any_format_is_compiled_or_rejected(given_format):
     try:
         line = compile_log(given_format, "", SURROUNDINGS)
     except ConfigError:

@@ -9,7 +9,7 @@ def breaker(connections=2, pending=2, requests=2, retries=2):
     return Breaker(LimitsConfig(connections, pending, requests, retries))
 
 
-def test_waiting_requests_are_refused_at_the_limit_and_admitted_again_below_it():
+def test_waiting_requests_are_rejected_at_the_limit_and_admitted_again_below_it():
     circuit = breaker()
     assert [circuit.take_pending() for _ in range(4)] == [True, True, False, False]
     assert (circuit.pending, circuit.pending_overflow) == (2, 2)
@@ -43,7 +43,7 @@ def test_a_budget_replaces_the_limit_of_retries():
     assert circuit.retry_overflow == 2
 
 
-def test_requests_are_told_to_a_budget_only_when_it_counts_them():
+def test_requests_are_reported_to_a_budget_only_if_it_counts_them():
     circuit = Breaker(LimitsConfig(), ConcurrencyBudget(20.0, 3))
     assert circuit.deposit is None
     circuit.set_limits(LimitsConfig(), TokenBudget(0.5, 0.0, 10.0, now=0.0))
@@ -61,7 +61,7 @@ def test_defaults_are_envoys():
     assert [circuit.take_retry(0.0) for _ in range(4)] == [True, True, True, False]
 
 
-def test_limits_that_shrink_refuse_until_enough_is_over():
+def test_lowered_limits_reject_until_enough_requests_finish():
     circuit = breaker(pending=4)
     for _ in range(4):
         assert circuit.take_pending()

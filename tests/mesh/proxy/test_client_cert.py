@@ -10,7 +10,7 @@ CERT = ClientCert("ab" * 32, "spiffe://d/ns/default/dc/dc1/svc/web", "CN=web,O=x
 OTHER = (b"x-a", b"1")
 
 
-def test_fields_come_in_envoys_order_and_only_when_asked_for():
+def test_fields_come_in_envoys_order_and_only_if_configured():
     assert element("spiffe://d/api", CERT, ()) == b"By=spiffe://d/api;Hash=" + b"ab" * 32
     whole = element("spiffe://d/api", CERT, ("dns", "uri", "subject", "cert")).decode()
     assert whole == (
@@ -70,7 +70,7 @@ def test_control_characters_reach_no_header():
         ("append_forward", b"", []),
     ],
 )
-def test_each_mode(mode, own, expected):
+def test_each_forwarding_mode_sets_the_header_correctly(mode, own, expected):
     edit = compile_edit(mode)
     headers = edit(((HEADER, b"one"), OTHER, (HEADER, b"two")), own)
     assert [value for name, value in headers if name == HEADER] == expected

@@ -38,7 +38,7 @@ def test_a_wildcard_allows_every_origin_and_echoes_it(match):
     assert rules.response_headers((), b"null") == ((b"access-control-allow-origin", b"null"),)
 
 
-def test_preflights_are_answered_and_other_requests_go_on():
+def test_preflights_get_a_local_reply_and_other_requests_are_forwarded():
     rules = CorsRules(RULES)
     preflight = request("OPTIONS", origin=ORIGIN, access_control_request_method=b"PUT")
     assert rules.preflight(preflight, ORIGIN) == (
@@ -53,7 +53,7 @@ def test_preflights_are_answered_and_other_requests_go_on():
     assert rules.preflight(request("PUT", origin=ORIGIN, access_control_request_method=b"PUT"), ORIGIN) is None
 
 
-def test_ours_replace_what_the_application_said():
+def test_the_policys_cors_headers_replace_the_applications():
     said = ((b"access-control-allow-origin", b"*"), (b"x", b"y"), (b"access-control-expose-headers", b"all"))
     assert CorsRules(RULES).response_headers(said, ORIGIN) == (
         (b"x", b"y"),
@@ -63,7 +63,7 @@ def test_ours_replace_what_the_application_said():
     )
 
 
-def test_faults_strike_their_share():
+def test_faults_affect_their_share_of_requests():
     rng = random.Random(1)
     assert delay_s(None, rng) == abort_status(None, rng) == 0
     assert delay_s(Delay(0.5), rng) == 0.5
@@ -71,7 +71,7 @@ def test_faults_strike_their_share():
     assert 2800 < sum(abort_status(Abort(503, 30.0), rng) == 503 for _ in range(10_000)) < 3200
 
 
-def test_each_mirror_is_drawn_on_its_own():
+def test_each_mirror_is_sampled_independently():
     rng = random.Random(1)
     drawn = [mirror_targets((Mirror("a"), Mirror("b", 50.0), Mirror("c", 0.0)), rng) for _ in range(1000)]
     assert {*drawn} == {("a",), ("a", "b")}
@@ -82,5 +82,5 @@ def test_each_mirror_is_drawn_on_its_own():
     ("authority", "copy"),
     [(b"a", b"a-shadow"), (b"a:80", b"a-shadow:80"), (b"[::1]", b"[::1]-shadow"), (b"[::1]:80", b"[::1]-shadow:80")],
 )
-def test_copies_say_that_they_are(authority, copy):
+def test_mirrored_requests_are_marked(authority, copy):
     assert shadow_authority(authority) == copy

@@ -30,7 +30,7 @@ def test_the_most_recent_idle_connection_is_reused_first():
     assert (pool.take_idle(), pool.take_idle(), pool.take_idle()) == ("b", "a", None)
 
 
-def test_those_who_wait_are_served_in_order_unless_they_give_up():
+def test_waiting_requests_are_served_in_order_unless_cancelled():
     pool = ConnectionPool()
     for name in ("first", "second", "third"):
         pool.wait(name)
@@ -40,7 +40,7 @@ def test_those_who_wait_are_served_in_order_unless_they_give_up():
     assert (pool.next_waiting(), pool.next_waiting(), pool.next_waiting()) == ("first", "third", None)
 
 
-def test_old_worn_and_surplus_connections_are_not_kept():
+def test_old_overused_and_surplus_connections_are_not_pooled():
     pool = ConnectionPool()
     assert not pool.put_idle("old", AGE_MAX_S + 1, 1, PoolPolicy())
     assert not pool.put_idle("worn", 0, REQUESTS_PER_CONNECTION_MAX, PoolPolicy())
@@ -49,7 +49,7 @@ def test_old_worn_and_surplus_connections_are_not_kept():
     assert not pool.put_idle("surplus", 0, 1, PoolPolicy())
 
 
-def test_a_policy_says_when_a_connection_is_old_or_worn():
+def test_a_policy_limits_a_connections_age_and_requests():
     pool, policy = ConnectionPool(), PoolPolicy(requests_max=2, age_max_s=10.0)
     assert pool.put_idle("fresh", 10.0, 1, policy)
     assert not pool.put_idle("old", 10.1, 1, policy)
@@ -77,7 +77,7 @@ def test_a_configuration_survives_the_wire_and_hides_its_keys():
     check(config)
 
 
-def test_virtual_listeners_have_no_sockets_and_may_be_had_by_several_sidecars():
+def test_virtual_listeners_have_no_sockets_and_may_be_shared_by_sidecars():
     config = WorkerConfig(
         1,
         (
@@ -137,12 +137,12 @@ def transparent(name, *, virtual=(), **fields):
         (WorkerConfig(1, (), trace_sampling=2.0), "trace_sampling"),
     ],
 )
-def test_what_cannot_be_served_is_named(config, words):
+def test_an_invalid_configuration_is_reported(config, words):
     with pytest.raises(ConfigError, match=words):
         check(config)
 
 
-def test_changes_between_configurations():
+def test_changes_between_configurations_are_detected():
     before = WorkerConfig(1, (sidecar(outbound_ports=(9191, 9192)),))
     after = WorkerConfig(2, (sidecar(outbound_ports=(9192, 9193)), sidecar("api", inbound_port=0, outbound_ports=())))
     change = listener_changes(before, after)
@@ -152,7 +152,7 @@ def test_changes_between_configurations():
     assert listener_changes(before, before) == ListenerChanges((), (), (), ())
 
 
-def test_a_change_leads_from_one_configuration_to_the_next():
+def test_applying_a_change_gives_the_next_configuration():
     web, api, db = (sidecar(name) for name in ("web", "api", "db"))
     before = WorkerConfig(4, (web, api))
     after = WorkerConfig(5, (replace(web, locality="eu"), db))
@@ -163,14 +163,14 @@ def test_a_change_leads_from_one_configuration_to_the_next():
     assert difference(before, WorkerConfig(6, before.sidecars, trace_sampling=0.5)) is None
 
 
-def test_a_service_is_another_one_when_its_protocol_changes():
+def test_a_protocol_change_replaces_the_service():
     (inbound, _) = listeners((sidecar(),))
     changed = replace(inbound, listener=replace(inbound.listener, protocol="http"))
     assert inbound.key == changed.key
     assert inbound.service_key != changed.service_key
 
 
-def test_what_passed_before_is_not_looked_at_again_and_what_is_new_is():
+def test_only_new_parts_of_a_configuration_are_validated():
     good, bad = sidecar(), replace(sidecar(), outbound=(endpoint(port=0).outbound))
     passed = WorkerConfig(1, (good,))
     check(passed, passed)
@@ -181,7 +181,7 @@ def test_what_passed_before_is_not_looked_at_again_and_what_is_new_is():
         check(WorkerConfig(2, (replace(bad, service="other"),)), WorkerConfig(1, (bad,)))  # routes depend on the caller
 
 
-def test_a_port_may_change_hands_and_is_nobody_elses_while_one_has_it():
+def test_a_port_has_one_owner_at_a_time_and_can_change_owners():
     web, api, db = sidecar("web"), sidecar("api", inbound_port=21001, outbound_ports=()), sidecar("db", inbound_port=0)
     passed = WorkerConfig(1, (web, api))
     check(passed)

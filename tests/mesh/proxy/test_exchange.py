@@ -14,7 +14,7 @@ from tests.mesh.proxy.exchange_play import OK, Play, Side
 TOO_LARGE = REPLAY_BYTES_MAX + 1
 
 
-def test_request_and_response_in_one_piece_each():
+def test_a_request_and_a_response_are_each_sent_in_one_write():
     play = Play()
     assert play.begins() == ["asks for a channel"]
     assert play.connects() == ["> GET / HTTP/1.1|host: api||"]
@@ -31,7 +31,7 @@ def test_a_body_that_comes_before_its_channel_is_bounded_and_complete():
     assert then == "lets the caller go on"
 
 
-def test_a_copy_that_is_over_keeps_nothing_of_the_body_that_still_comes():
+def test_a_finished_mirror_buffers_no_more_of_the_body():
     original, copy = (Play(b"POST", content_length=10).exchange for _ in range(2))
     original.mirrors = (copy,)
     copy.begin(b"", ended=False)
@@ -41,7 +41,7 @@ def test_a_copy_that_is_over_keeps_nothing_of_the_body_that_still_comes():
     assert (original.replay, copy.replay) == (b"hello", b"")
 
 
-def test_a_blocked_channel_stops_the_caller_and_the_reverse():
+def test_backpressure_applies_in_both_directions():
     play = Play(b"POST", chunked=True)
     play.begins(ended=False)
     play.connects()
@@ -68,7 +68,7 @@ def test_a_reused_channel_that_dies_early_is_replaced_once(method):
 
 
 @pytest.mark.parametrize(("body", "sent"), [(b"abc", True), (b"x" * TOO_LARGE, False)], ids=["POST", "too large"])
-def test_what_may_have_had_an_effect_or_was_not_kept_is_not_sent_again(body, sent):
+def test_a_request_that_may_have_run_or_was_not_buffered_is_not_resent(body, sent):
     play = Play(b"POST" if sent else b"PUT", content_length=len(body))
     play.begins(body[:1], ended=False)
     play.connects(reused=True)
@@ -97,7 +97,7 @@ def test_an_early_response_closes_the_caller_and_drops_the_channel():
     ]  # fmt: skip
 
 
-def test_who_waits_too_long_is_told_so():
+def test_a_request_that_waits_too_long_gets_a_timeout_response():
     play = Play()
     play.begins()
     play.exchange.timed_out(TIMED_OUT)
@@ -182,7 +182,7 @@ def relayed():
     return near, far, Relay(near, far), told
 
 
-def test_relay_passes_bytes_marks_and_ends_each_way(relayed):
+def test_a_relay_passes_bytes_backpressure_and_closes_both_ways(relayed):
     near, far, relay, told = relayed
     relay.received(near, b"up")
     relay.received(far, b"down")

@@ -33,7 +33,7 @@ def sanitized(peer, *headers, authority=b"shop.example", **policy):
         "proxy",
     ],
 )  # fmt: skip
-def test_a_stranger_cannot_describe_itself(name):
+def test_an_untrusted_client_cannot_set_forwarding_headers(name):
     assert sanitized(STRANGER, "accept: */*", f"{name}: 10.9.9.9") == (
         STRANGER,
         {
@@ -160,7 +160,7 @@ def test_each_client_has_its_own_tokens_and_an_ipv6_network_is_one_client():
     assert [requests.take("192.0.2.1", now, rng) for now in (0.0, 0.5)] == [False, True]
 
 
-def test_a_crowd_makes_the_table_forget_only_clients_that_are_silent():
+def test_a_full_table_evicts_only_idle_clients():
     requests, rng = ClientRequests(), random.Random(1)
     requests.update(RateLimit(1, 1))
     assert requests.take("192.0.2.1", 0.0, rng)

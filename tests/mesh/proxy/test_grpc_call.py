@@ -16,12 +16,12 @@ def test_timeouts_are_read_in_every_unit(text, seconds):
 
 
 @pytest.mark.parametrize("text", [b"", b"S", b"1", b"1s", b"123456789S", b"-1S", b"1 S", b"0S"])
-def test_what_is_no_timeout_is_none(text):
+def test_an_invalid_timeout_is_ignored(text):
     assert read_timeout_s(text) == 0
 
 
 @pytest.mark.parametrize("seconds", [0.0, 1e-9, 0.25, 99.0, 101.0, 1e5 + 1, 3e9])
-def test_what_is_written_is_never_longer(seconds):
+def test_an_encoded_timeout_is_never_longer_than_the_original(seconds):
     text = write_timeout(seconds)
     assert len(text) <= 9
     assert read_timeout_s(text) <= max(seconds, 1e-6)
@@ -34,7 +34,7 @@ def planned(*, route_s=0.0, until_head=False, timeout=None):
     return plan_of_call(plan, RequestHead(b"POST", b"/a/b", None, b"a", headers))
 
 
-def test_a_route_caps_what_the_caller_asks_for():
+def test_a_route_caps_the_callers_timeout():
     assert planned(route_s=2, timeout=b"5S").call_s == 2
     assert planned(route_s=9, timeout=b"5S").call_s == 5
 

@@ -42,7 +42,7 @@ def test_xxh64_gives_the_published_values(length, seed, expected):
     assert xxh64(_sanity_buffer(length), seed) == expected
 
 
-def test_xxh64_of_short_texts():
+def test_xxh64_hashes_short_inputs():
     assert xxh64(b"a") == 0xD24EC4F1A98C6E5B
     assert xxh64(b"abc") == 0x44BC2CF5AD770999
 
@@ -128,7 +128,7 @@ def test_a_cookie_is_found_among_others(cookies, expected):
     assert made == ()
 
 
-def test_a_missing_cookie_is_made_and_leads_back_to_the_same_hash():
+def test_a_missing_cookie_is_generated_and_gives_the_same_hash_again():
     policy = HashPolicy("cookie", "sid", ttl_s=90.0, cookie_path="/shop")
     value, (set_cookie,) = _hash([policy], _head())
     name, _, rest = set_cookie.partition(b"=")
@@ -138,7 +138,7 @@ def test_a_missing_cookie_is_made_and_leads_back_to_the_same_hash():
     assert _hash([policy], _head((b"cookie", b"sid=" + text)), seed=2) == (value, ())
 
 
-def test_every_cookie_that_is_missing_is_made():
+def test_every_missing_cookie_is_generated():
     policies = [HashPolicy("cookie", "one", ttl_s=1.0), HashPolicy("cookie", "two", ttl_s=0.0)]
     value, made = _hash(policies, _head())
     names = [cookie.partition(b"=")[0] for cookie in made]
@@ -162,13 +162,13 @@ def test_policies_are_combined_so_that_equal_ones_do_not_cancel_out():
     assert _hash([user, source], _head())[0] == nine
 
 
-def test_a_terminal_policy_ends_the_row_only_when_there_is_a_hash():
+def test_a_terminal_policy_ends_the_list_only_if_there_is_a_hash():
     user, source = HashPolicy("header", "x-user", terminal=True), HashPolicy("source_ip")
     assert _hash([user, source], _head((b"x-user", b"ann")))[0] == xxh64(b"ann")
     assert _hash([user, source], _head())[0] == xxh64(b"10.0.0.9")
 
 
-def test_no_cookie_is_made_past_a_terminal_policy():
+def test_no_cookie_is_generated_after_a_terminal_policy():
     policies = [HashPolicy("source_ip", terminal=True), HashPolicy("cookie", "sid", ttl_s=1.0)]
     assert _hash(policies, _head())[1] == ()
 
@@ -185,7 +185,7 @@ def test_no_cookie_is_made_past_a_terminal_policy():
         (HashPolicy("query", ""),),
     ],
 )
-def test_policies_that_cannot_work_are_refused(policies):
+def test_policies_that_cannot_work_are_rejected(policies):
     with pytest.raises(ConfigError, match="hash polic"):
         compile_request_hash(policies, random.Random(1))
 

@@ -28,7 +28,7 @@ class Host:
         return counts
 
 
-def test_each_worker_sees_what_the_others_have_under_way():
+def test_each_worker_sees_the_others_requests_in_flight():
     host = Host()
     first, second, third = (host.worker(column, *{0, 1, 2} - {column}) for column in range(3))
     rows = [worker.row("web to api") for worker in (first, second, third)]
@@ -39,7 +39,7 @@ def test_each_worker_sees_what_the_others_have_under_way():
     assert [rows[0].elsewhere(count) for count in range(4)] == [10, 20, 30, 40]
 
 
-def test_a_column_begins_empty_whoever_had_it_before():
+def test_a_reused_column_starts_at_zero():
     host = Host()
     host.worker(0).row("a").tell(5, 5, 5, 5)
     host.worker(0)
@@ -55,7 +55,7 @@ def test_a_full_table_leaves_each_worker_its_own_limits():
     assert host.worker(1).row("17") is not None
 
 
-def test_a_bucket_is_one_for_all_workers():
+def test_all_workers_share_one_token_bucket():
     host = Host()
     policy = RateLimit(tokens_max=10, tokens_per_fill=1, fill_interval_s=1.0)
     # Each process has a clock of its own that began elsewhere.

@@ -55,7 +55,7 @@ class Bench:
 # ---- 1 to 3: failures in a row
 
 
-def test_the_fifth_5xx_in_a_row_ejects_at_once():
+def test_the_fifth_consecutive_5xx_ejects_immediately():
     bench = Bench()
     bench.respond(500, 500, 500, 500)
     assert bench.ejected() == []
@@ -67,7 +67,7 @@ def test_the_fifth_5xx_in_a_row_ejects_at_once():
 
 
 @pytest.mark.parametrize("good", [100, 200, 404, 429, 499, 600])
-def test_anything_else_starts_the_count_again(good):
+def test_any_other_response_resets_the_count(good):
     bench = Bench()
     bench.respond(500, 500, 500, 500, good, 500, 500, 500, 500)
     assert bench.ejected() == []
@@ -75,7 +75,7 @@ def test_anything_else_starts_the_count_again(good):
     assert bench.ejected() == ["0"]
 
 
-def test_answers_that_a_policy_names_are_the_errors_and_no_answer_is_one():
+def test_only_listed_statuses_and_missing_responses_count_as_errors():
     bench = Bench(error_statuses=(429,))
     bench.respond(500, 500, 500, 500, 500, 429, 429, 429, 429)
     assert bench.ejected() == []
@@ -99,7 +99,7 @@ def test_gateway_failures_are_looked_at_before_5xx_and_by_default_only_counted()
     assert bench.stats.enforced["consecutive_5xx"] == 1
 
 
-def test_a_counter_that_fired_starts_again_though_nobody_was_ejected():
+def test_a_counter_that_fired_resets_even_without_an_ejection():
     bench = Bench(enforcing_consecutive_5xx=0)
     bench.respond(*[500] * 14)
     assert bench.stats.detected["consecutive_5xx"] == 2
@@ -108,7 +108,7 @@ def test_a_counter_that_fired_starts_again_though_nobody_was_ejected():
     assert (bench.ejected(), bench.changes, bench.stats.overflow) == ([], [], 0)
 
 
-def test_who_is_ejected_is_not_detected_again():
+def test_an_ejected_host_is_not_detected_again():
     bench = Bench()
     bench.respond(*[500] * 50)
     assert bench.stats.detected["consecutive_5xx"] == 1
@@ -132,7 +132,7 @@ def test_failures_without_a_response_count_as_the_status_they_would_give(kinds, 
     assert {kind: count for kind, count in bench.stats.detected.items() if count} == statistics
 
 
-def test_connections_alone_say_nothing_unless_errors_are_split():
+def test_connection_results_count_only_if_errors_are_split():
     bench = Bench()
     bench.respond(500, 500, 500, 500)
     bench.record().connected()
@@ -148,7 +148,7 @@ def test_an_opaque_connection_that_was_set_up_is_a_success():
     assert bench.ejected() == []
 
 
-def test_split_errors_keep_reachability_and_answers_apart():
+def test_split_errors_separate_local_failures_from_responses():
     bench = Bench(split_external_local_origin_errors=True)
     bench.fail("connect", 4)
     bench.respond(500, 500, 500, 500, 200)
@@ -158,7 +158,7 @@ def test_split_errors_keep_reachability_and_answers_apart():
     assert bench.stats.detected["consecutive_5xx"] == bench.stats.detected["consecutive_gateway_failure"] == 0
 
 
-def test_with_split_errors_a_connection_forgives_only_unreachability():
+def test_with_split_errors_a_connection_resets_only_local_failures():
     bench = Bench(split_external_local_origin_errors=True)
     bench.fail("per-try-timeout", 4)
     bench.record().connected()
@@ -174,7 +174,7 @@ def test_with_split_errors_a_connection_forgives_only_unreachability():
 # ---- 4 and 5: how many, and whether
 
 
-def test_of_two_hosts_none_is_ejected_at_ten_percent():
+def test_neither_of_two_hosts_is_ejected_at_ten_percent():
     """Measured on Envoy: 2 hosts, one always failing, 50 failures: 0 ejected, 10 overflows."""
     bench = Bench(hosts=2)
     bench.respond(*[500] * 50)
@@ -187,7 +187,7 @@ def test_of_two_hosts_none_is_ejected_at_ten_percent():
     ("hosts", "percent", "ejected"),
     [(9, 10, 0), (10, 10, 1), (19, 10, 1), (20, 10, 2), (4, 50, 2), (5, 50, 2), (3, 100, 3), (3, 200, 3), (3, 0, 0)],
 )
-def test_the_share_that_may_be_out_counts_the_next_one(hosts, percent, ejected):
+def test_the_maximum_ejection_percentage_includes_the_next_host(hosts, percent, ejected):
     bench = Bench(hosts=hosts, max_ejection_percent=percent)
     for host in range(hosts):
         bench.respond(*[500] * 5, host=host)
@@ -203,7 +203,7 @@ def test_one_host_can_always_be_ejected_if_so_configured():
     assert bench.stats.overflow == 1
 
 
-def test_enforcing_is_rolled_and_a_failed_roll_is_only_detected():
+def test_enforcement_is_random_and_an_unenforced_detection_only_counts():
     bench = Bench(hosts=4000, max_ejection_percent=100, enforcing_consecutive_5xx=30)
     for host in range(4000):
         bench.respond(*[500] * 5, host=host)
@@ -241,13 +241,13 @@ def test_an_ejection_that_ends_between_ticks_ends_on_the_next():
     assert bench.ejected() == []
 
 
-def test_a_maximum_below_the_base_is_the_base():
+def test_a_maximum_below_the_base_ejection_time_is_raised_to_it():
     bench = Bench(base_ejection_time_s=50.0, max_ejection_time_s=20.0)
     bench.tick()
     assert [ejected_for(bench) for _ in range(3)] == [50.0, 50.0, 50.0]
 
 
-def test_an_interval_in_peace_takes_one_step_back():
+def test_a_healthy_interval_lowers_the_ejection_multiplier():
     bench = Bench()
     bench.tick()
     assert [ejected_for(bench) for _ in range(3)] == [30.0, 60.0, 90.0]
@@ -259,7 +259,7 @@ def test_an_interval_in_peace_takes_one_step_back():
     assert ejected_for(bench) == 30.0
 
 
-def test_the_tick_that_ends_an_ejection_takes_no_step_back():
+def test_the_tick_that_ends_an_ejection_keeps_the_multiplier():
     bench = Bench()
     bench.tick()
     ejected_for(bench)
@@ -280,7 +280,7 @@ def test_jitter_lengthens_ejections_by_less_than_its_maximum():
     assert len(set(lengths)) > 5
 
 
-def test_counters_start_from_none_after_an_ejection():
+def test_counters_reset_after_an_ejection():
     bench = Bench(consecutive_gateway_failure=7, enforcing_consecutive_gateway_failure=100)
     bench.respond(*[503] * 5)
     assert bench.record().reason == "consecutive_5xx"
@@ -304,11 +304,11 @@ def serve(bench, host, successes, failures):
             bench.respond(200, host=host)
 
 
-def test_the_example_of_the_success_rate_threshold():
+def test_the_success_rate_threshold_matches_the_example():
     assert success_rate_threshold([50.0, 100.0, 100.0, 100.0, 100.0], 1.9) == pytest.approx(52.0)
 
 
-def test_success_rate_ejects_on_the_tick_whoever_is_below_the_threshold():
+def test_success_rate_ejects_hosts_below_the_threshold_on_the_tick():
     bench = Bench(hosts=5, max_ejection_percent=20)
     serve(bench, 0, 50, 50)
     for host in range(1, 5):
@@ -383,7 +383,7 @@ def test_both_statistics_eject_an_endpoint_once():
     assert (bench.stats.active, bench.stats.enforced_total) == (1, 1)
 
 
-def test_local_origin_statistics_are_their_own():
+def test_local_origin_statistics_are_separate():
     bench = Bench(
         hosts=5,
         max_ejection_percent=100,
@@ -407,7 +407,7 @@ def test_local_origin_statistics_are_their_own():
 # ---- 10, and what else ends an ejection
 
 
-def test_a_passing_check_ends_an_ejection_at_once_unless_turned_off():
+def test_a_passing_check_ends_an_ejection_immediately_unless_disabled():
     bench = Bench()
     bench.respond(*[500] * 5)
     bench.detector.check_passed("0", bench.now)
@@ -438,7 +438,7 @@ def test_a_host_that_is_removed_while_ejected_makes_room():
     assert bench.record() is not gone
 
 
-def test_what_is_known_of_a_host_survives_others_coming_and_going():
+def test_a_hosts_state_survives_changes_of_other_hosts():
     bench = Bench()
     bench.respond(500, 500, 500, 500)
     bench.detector.endpoints_changed([*reversed(bench.ids), "new"])
@@ -446,7 +446,7 @@ def test_what_is_known_of_a_host_survives_others_coming_and_going():
     assert bench.ejected() == ["0"]
 
 
-def test_a_new_policy_holds_at_once_and_does_not_postpone_the_tick():
+def test_a_new_policy_applies_immediately_and_does_not_postpone_the_tick():
     bench = Bench(max_ejection_percent=0)
     bench.respond(*[500] * 5)
     bench.now += 4.0

@@ -8,7 +8,7 @@ from mesh.proxy.pool import ByLoad
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_emptiest_connection_is_found_whatever_happens_to_the_others(seed):
+def test_the_least_loaded_connection_is_found_after_any_changes(seed):
     rng = random.Random(seed)
     loads, by_load = {}, ByLoad()
     for number in range(2_000):
@@ -25,7 +25,7 @@ def test_the_emptiest_connection_is_found_whatever_happens_to_the_others(seed):
         assert loads.get(found) == min(loads.values(), default=None)
 
 
-def test_of_equal_connections_the_last_used_is_next_so_that_others_can_end():
+def test_the_most_recently_used_of_equal_connections_is_preferred():
     by_load = ByLoad()
     for name in "abc":
         by_load.put(name, 0)

@@ -28,7 +28,7 @@ def shut(now=0.0, **policy):
     return tested
 
 
-def test_the_seventh_failure_in_a_row_shuts_it():
+def test_the_seventh_consecutive_failure_suspends_an_endpoint():
     tested = gate()
     assert tell(tested, *["failure"] * 6, "success", *["failure"] * 6) == [False] * 13
     assert tested.usable
@@ -36,7 +36,7 @@ def test_the_seventh_failure_in_a_row_shuts_it():
     assert (tested.state, tested.usable, tested.wakes_at) == ("shut", False, 1.0)
 
 
-def test_after_the_penalty_one_request_is_admitted_and_opens_it():
+def test_after_the_penalty_one_successful_probe_restores_the_endpoint():
     tested = shut()
     assert not tested.wake(0.999)
     assert tested.wake(1.0)
@@ -49,7 +49,7 @@ def test_after_the_penalty_one_request_is_admitted_and_opens_it():
     assert (tested.state, tested.usable) == ("open", True)
 
 
-def test_failures_on_probation_double_the_penalty_up_to_the_maximum():
+def test_failed_probes_double_the_penalty_up_to_the_maximum():
     tested = shut()
     penalties, now = [tested.wakes_at], 0.0
     for _ in range(8):
@@ -79,13 +79,13 @@ def test_jitter_adds_up_to_half_and_never_passes_the_maximum():
     assert {shut(seed=seed, jitter_ratio=0.5, penalty_min_s=60.0).wakes_at for seed in range(20)} == {60.0}
 
 
-def test_late_answers_to_a_shut_gate_are_ignored():
+def test_late_responses_of_a_suspended_endpoint_are_ignored():
     tested = shut()
     assert tell(tested, *["success"] * 10, *["failure"] * 10) == [False] * 20
     assert (tested.state, tested.wakes_at) == ("shut", 1.0)
 
 
-def test_a_request_on_probation_that_went_away_makes_room_for_another():
+def test_a_cancelled_probe_makes_room_for_another():
     tested = shut()
     assert not tested.withdrawn()
     tested.wake(1.0)
@@ -99,7 +99,7 @@ def test_a_request_on_probation_that_went_away_makes_room_for_another():
 # ---- success rate
 
 
-def test_a_low_success_rate_shuts_it_once_there_are_five_requests():
+def test_a_low_success_rate_suspends_an_endpoint_after_five_requests():
     tested = gate(failures=100, success_rate_min=0.8)
     assert tell(tested, "failure", "success", "success", "failure") == [False] * 4
     assert tell(tested, "success") == [True]  # 3 of 5
@@ -110,14 +110,14 @@ def test_a_success_rate_at_the_minimum_is_enough():
     assert tell(tested, "failure", *["success"] * 4, "failure", *["success"] * 4) == [False] * 5 + [True] + [False] * 4
 
 
-def test_the_window_forgets_what_is_older_than_ten_seconds():
+def test_the_window_drops_results_older_than_ten_seconds():
     tested = gate(failures=100, success_rate_min=0.8)
     tell(tested, *["failure"] * 4, now=0.5)
     assert tell(tested, *["failure"] * 4, now=10.0) == [False] * 4  # the first bucket is gone
     assert tell(tested, "failure", now=10.9) == [True]
 
 
-def test_limited_responses_count_only_for_the_success_rate():
+def test_rate_limited_responses_count_only_for_the_success_rate():
     plain = gate()
     assert tell(plain, *["limited"] * 50) == [False] * 50
     assert tell(plain, *["failure"] * 6, "limited", "failure") == [False] * 8
@@ -126,7 +126,7 @@ def test_limited_responses_count_only_for_the_success_rate():
 
 
 @pytest.mark.parametrize(("success_rate_min", "opens"), [(0.0, True), (0.8, False)])
-def test_a_limited_response_on_probation_fails_it_when_success_rate_counts(success_rate_min, opens):
+def test_a_rate_limited_probe_fails_when_the_success_rate_counts(success_rate_min, opens):
     tested = shut(success_rate_min=success_rate_min)
     now = tested.wakes_at
     tested.wake(now)
@@ -135,7 +135,7 @@ def test_a_limited_response_on_probation_fails_it_when_success_rate_counts(succe
     assert tested.usable is opens
 
 
-def test_the_first_penalty_is_at_least_what_a_limited_endpoint_asked_for():
+def test_the_first_penalty_is_at_least_the_endpoints_retry_after():
     tested = gate(success_rate_min=0.8)
     for asked in (3.0, 40.0, 7.0, 0.0, 0.0):
         tested.ended("limited", 0.0, asked_s=asked)
@@ -146,7 +146,7 @@ def test_the_first_penalty_is_at_least_what_a_limited_endpoint_asked_for():
     assert tested.wakes_at == 42.0
 
 
-def test_an_open_gate_starts_with_an_empty_window():
+def test_a_restored_endpoint_starts_with_an_empty_window():
     tested = gate(failures=100, success_rate_min=0.8)
     tell(tested, *["failure"] * 5)
     tested.wake(1.0)
@@ -155,12 +155,12 @@ def test_an_open_gate_starts_with_an_empty_window():
     assert tell(tested, *["failure"] * 4, now=1.0) == [False] * 4
 
 
-def test_no_failures_in_a_row_are_too_many_when_turned_off():
+def test_consecutive_failures_are_ignored_when_disabled():
     tested = gate(failures=0)
     assert not any(tell(tested, *["failure"] * 100))
 
 
-def test_a_new_policy_takes_over_with_the_state():
+def test_a_new_policy_keeps_the_state():
     tested = shut()
     tested.set_policy(Probation(failures=1, success_rate_min=0.5), 0.5)
     assert tested.state == "shut"
@@ -188,7 +188,7 @@ def test_a_new_policy_takes_over_with_the_state():
         (200, b"15", "failure"),
     ],
 )
-def test_outcomes(status, grpc_status, outcome):
+def test_responses_are_classified_as_outcomes(status, grpc_status, outcome):
     assert outcome_of(status, grpc_status) == outcome
 
 

@@ -14,13 +14,13 @@ def bucket(now=0.0, seed=1, **policy):
     return TokenBucket(RateLimit(**policy), random.Random(seed), now=now)
 
 
-def test_it_starts_full_and_refuses_when_empty():
+def test_a_bucket_starts_full_and_rejects_when_empty():
     limit = bucket(tokens_max=3)
     assert [limit.take(0.5) for _ in range(5)] == [True, True, True, False, False]
     assert (limit.refused, limit.enforced) == (2, 2)
 
 
-def test_it_fills_all_the_time_and_no_further_than_its_size():
+def test_a_bucket_refills_continuously_up_to_its_size():
     """Measured on Envoy: 10 tokens in 2 s come one every 0.2 s."""
     limit = bucket(now=100.0, tokens_max=10, tokens_per_fill=10, fill_interval_s=2.0)
     assert [limit.take(100.0) for _ in range(14)] == [True] * 10 + [False] * 4
@@ -31,7 +31,7 @@ def test_it_fills_all_the_time_and_no_further_than_its_size():
 
 
 @pytest.mark.parametrize("rate", [1, 3, 7, 1000])
-def test_no_token_is_lost_however_often_it_is_looked_at(rate):
+def test_frequent_checks_lose_no_token(rate):
     limit = bucket(now=5e6, tokens_max=1, tokens_per_fill=rate)
     taken = sum(limit.take(5e6 + number / 8000) for number in range(8000))
     assert taken in (rate, rate + 1)
@@ -43,7 +43,7 @@ def test_no_token_is_lost_however_often_it_is_looked_at(rate):
     st.sampled_from([0.25, 1.0, 4.0]),
     st.lists(st.sampled_from([0.0, 0.125, 0.5, 3.0, 50.0]), min_size=1, max_size=100),
 )
-def test_no_window_lets_more_through_than_the_bucket_and_its_fills(tokens_max, per_fill, interval_s, pauses):
+def test_no_window_admits_more_than_the_bucket_and_its_refills(tokens_max, per_fill, interval_s, pauses):
     limit = bucket(tokens_max=tokens_max, tokens_per_fill=per_fill, fill_interval_s=interval_s)
     now, taken = 0.0, 0
     for pause in pauses:
@@ -57,7 +57,7 @@ def test_no_window_lets_more_through_than_the_bucket_and_its_fills(tokens_max, p
 
 
 @pytest.mark.parametrize("percent", [0.0, 25.0, 100.0])
-def test_a_share_of_the_refusals_is_enforced(percent):
+def test_only_the_configured_share_of_rejections_is_enforced(percent):
     limit = bucket(tokens_max=1, fill_interval_s=1e12, enforced_percent=percent)
     assert limit.take(0.0)
     refused = sum(not limit.take(0.0) for _ in range(4000))
@@ -65,7 +65,7 @@ def test_a_share_of_the_refusals_is_enforced(percent):
     assert limit.enforced == refused == pytest.approx(40 * percent, abs=100 if 0 < percent < 100 else 0)
 
 
-def test_a_new_policy_keeps_what_was_used_up():
+def test_a_new_policy_keeps_the_spent_tokens():
     limit = bucket(tokens_max=10)
     for _ in range(8):
         limit.take(0.0)

@@ -12,7 +12,7 @@ from mesh.proxy.replies import grpc_answer
         (431, b"2"), (500, b"2"), (501, b"2"), (502, b"14"), (503, b"14"), (504, b"14"),
     ],
 )  # fmt: skip
-def test_statuses_and_messages_are_told_in_headers(status, code):
+def test_grpc_statuses_and_messages_are_sent_in_headers(status, code):
     head = grpc_answer(status, "é a%b\n".encode(), ((b"content-type", b"text/plain"), (b"x-a", b"1")))
     assert (head.status, head.content_length) == (200, 0)
     assert head.headers == (

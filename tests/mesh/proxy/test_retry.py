@@ -59,7 +59,7 @@ ANY = set(KINDS) - {"overflow"}
         ("unavailable", set()),
     ],
 )
-def test_failures_that_each_condition_covers(condition, kinds):
+def test_each_condition_covers_its_failures(condition, kinds):
     compiled = rules(condition)
     assert {kind for kind in KINDS if compiled.after_failure(kind)} == kinds
 
@@ -77,7 +77,7 @@ def test_failures_that_each_condition_covers(condition, kinds):
         ("unavailable", set()),
     ],
 )
-def test_statuses_that_each_condition_covers(condition, statuses):
+def test_each_condition_covers_its_statuses(condition, statuses):
     compiled = rules(condition, statuses=(418, 425))
     assert {status for status in range(200, 1000) if compiled.after_response(response(status))} == statuses
 
@@ -103,7 +103,7 @@ def test_grpc_statuses_are_read_from_the_head(condition, code):
     assert not compiled.after_response(response())
 
 
-def test_a_rate_limiters_mark_forbids_a_retry_unless_it_is_asked_for():
+def test_a_rate_limited_response_is_retried_only_if_configured():
     limited = response(503, x_envoy_ratelimited=b"true")
     assert not rules("5xx").after_response(limited)
     assert not rules("5xx", "unavailable").after_response(limited)
@@ -112,7 +112,7 @@ def test_a_rate_limiters_mark_forbids_a_retry_unless_it_is_asked_for():
     assert not rules("envoy-ratelimited").after_response(response(429))
 
 
-def test_every_way_to_retry_works_beside_every_other():
+def test_all_retry_conditions_can_be_combined():
     """What decides by header must not hide what decides by status, and the reverse."""
     absent = NamedMatch("x-final", StringMatch("present", invert=True))
     compiled = rules("unavailable", "gateway-error", "retriable-headers", headers=(absent,))
@@ -134,7 +134,7 @@ def test_response_headers_are_matched_only_under_their_condition():
     assert not rules("5xx", headers=matches).after_response(response(x_again=b"yes"))
 
 
-def test_without_a_policy_only_what_no_server_can_have_acted_on_is_retried():
+def test_without_a_policy_only_unprocessed_requests_are_retried():
     compiled = compile_retry(None)
     assert {kind for kind in KINDS if compiled.after_failure(kind)} == {
         "connect", "connect-timeout", "reset-before-request", "refused-stream",
@@ -185,13 +185,13 @@ class Admission:
         (0, False, True, "no", 0),  # dropped, and nothing is exceeded
     ],
 )
-def test_tries_left_are_checked_before_the_budget(retries, replayable, admitted, verdict, asked):
+def test_remaining_attempts_are_checked_before_the_budget(retries, replayable, admitted, verdict, asked):
     admission = Admission(admitted)
     got = retry_verdict(rules("5xx", retries=2), retries=retries, replayable=replayable, admitted=admission)
     assert (got, admission.asked) == (verdict, asked)
 
 
-def test_three_tries_that_time_out_use_the_retries_up():
+def test_three_attempts_that_time_out_exhaust_the_retries():
     """Measured on Envoy: 2 retries of 100 ms each, then 504 with URX,UT."""
     compiled = rules("5xx", retries=2, per_try_timeout_s=0.1)
     now, retries = 0.0, 0
@@ -214,7 +214,7 @@ def test_three_tries_that_time_out_use_the_retries_up():
 @pytest.mark.parametrize(
     ("retry_number", "most"), [(1, 0.025), (2, 0.05), (3, 0.1), (4, 0.2), (5, 0.25), (10**6, 0.25)]
 )
-def test_pauses_are_uniform_below_a_growing_bound(retry_number, most):
+def test_backoff_is_uniform_below_a_growing_bound(retry_number, most):
     """As measured of Envoy 1.40: 800 pauses before each of five retries."""
     rng = random.Random(1)
     pauses = [rules("5xx").pause_s(retry_number, rng) for _ in range(2000)]
@@ -241,11 +241,11 @@ def test_pauses_are_uniform_below_a_growing_bound(retry_number, most):
         ({"retry_after": b"3", "x_ratelimit_reset": b"1012"}, 3.0),
     ],
 )
-def test_what_a_server_asks_for(headers, asked):
+def test_a_servers_retry_delay_is_parsed(headers, asked):
     assert asked_pause_s(response(503, **headers), 1000.0) == asked
 
 
-def test_a_server_is_waited_for_only_when_the_policy_says_so():
+def test_a_servers_retry_delay_is_used_only_if_the_policy_enables_it():
     rng = random.Random(1)
     head = response(503, retry_after=b"10")
     assert rules("5xx").pause_s(1, rng, head) < 0.025
@@ -261,7 +261,7 @@ def test_a_server_is_waited_for_only_when_the_policy_says_so():
     ("per_try", "request_timeout", "expected"),
     [(1.0, 15.0, 1.0), (15.0, 15.0, 0.0), (16.0, 15.0, 0.0), (1.0, 0.0, 1.0), (0.0, 15.0, 0.0)],
 )
-def test_a_try_timeout_that_could_not_pass_is_none(per_try, request_timeout, expected):
+def test_a_per_try_timeout_above_the_request_timeout_is_ignored(per_try, request_timeout, expected):
     assert rules("5xx", per_try_timeout_s=per_try).try_timeout_s(request_timeout) == expected
 
 
@@ -275,7 +275,7 @@ def test_without_override_headers_nothing_is_copied():
     assert compiled.with_headers(head, 15.0, honored=True)[0] is head
 
 
-def test_override_headers_add_to_the_policy_and_go_no_further():
+def test_override_headers_extend_the_policy_and_are_not_forwarded():
     head = request(
         a=b"1",
         x_envoy_retry_on=b"gateway-error, retriable-status-codes,nonsense",
@@ -304,14 +304,14 @@ def test_override_headers_add_to_the_policy_and_go_no_further():
     assert compiled.after_response(response(grpc_status=b"14"))
 
 
-def test_override_headers_of_others_are_dropped_unheard():
+def test_override_headers_from_untrusted_callers_are_dropped():
     head = request(x_envoy_retry_on=b"5xx", x_envoy_upstream_rq_timeout_ms=b"1", b=b"2")
     compiled = rules()
     forwarded, same, timeout_s = compiled.with_headers(head, 15.0, honored=False)
     assert (forwarded.headers, same, timeout_s) == (((b"b", b"2"),), compiled, 15.0)
 
 
-def test_configured_header_conditions_work_once_a_header_asks_for_them():
+def test_configured_header_conditions_apply_once_a_header_enables_them():
     compiled = rules("5xx", headers=(NamedMatch("x-again", StringMatch("present")),))
     assert not compiled.after_response(response(x_again=b"1"))
     _, asked, _ = compiled.with_headers(request(x_envoy_retry_on=b"retriable-headers"), 0.0, honored=True)
@@ -319,19 +319,19 @@ def test_configured_header_conditions_work_once_a_header_asks_for_them():
 
 
 @pytest.mark.parametrize("value", [b"", b"-1", b"1.5", b"soon", b"1" * 16, b"\xb2"])
-def test_numbers_that_are_none_are_ignored(value):
+def test_invalid_numbers_are_ignored(value):
     head = request(x_envoy_max_retries=value, x_envoy_upstream_rq_timeout_ms=value)
     _, compiled, timeout_s = rules("5xx", retries=3).with_headers(head, 15.0, honored=True)
     assert (compiled.retries, timeout_s) == (3, 15.0)
 
 
-def test_what_a_header_asks_for_without_a_policy_pauses_between_tries():
+def test_retries_requested_by_a_header_without_a_policy_use_backoff():
     _, compiled, _ = compile_retry(None).with_headers(request(x_envoy_retry_on=b"5xx"), 0.0, honored=True)
     assert compiled.after_response(response(500))
     assert max(compiled.pause_s(1, random.Random(seed)) for seed in range(100)) > 0.02
 
 
-def test_more_retries_without_any_condition_are_none():
+def test_a_retry_count_without_a_condition_causes_no_retries():
     """Envoy looks at the count only when there is something to retry on."""
     _, compiled, _ = rules(retries=1).with_headers(request(x_envoy_max_retries=b"9"), 0.0, honored=True)
     assert compiled.retries == 1
@@ -376,5 +376,5 @@ def test_no_value_of_an_override_header_breaks_anything(pairs, honored):
         (True, True, "retry", 0, "answer"),
     ],
 )
-def test_hedged_tries(wanted, hedged, verdict, others, expected):
+def test_attempts_are_hedged_as_configured(wanted, hedged, verdict, others, expected):
     assert hedge_verdict(wanted=wanted, hedged=hedged, verdict=verdict, others=others) == expected

@@ -28,19 +28,19 @@ def deposit(budget, now, times=1):
     ("active", "pending", "most"),
     [(0, 0, 3), (19, 0, 3), (20, 0, 4), (10, 10, 4), (24, 0, 4), (25, 0, 5), (500, 500, 200)],
 )
-def test_a_fifth_of_the_requests_at_hand_may_be_retries_and_always_three(active, pending, most):
+def test_a_fifth_of_active_requests_may_be_retries_and_at_least_three(active, pending, most):
     budget = ConcurrencyBudget(20.0, 3)
     assert budget.retries_max(active, pending) == most
     assert budget.may_retry(0.0, active, pending, most - 1)
     assert not budget.may_retry(0.0, active, pending, most)
 
 
-def test_a_minimum_of_none_stops_retries_of_an_idle_target():
+def test_a_minimum_of_zero_stops_retries_of_an_idle_target():
     assert not ConcurrencyBudget(20.0, 0).may_retry(0.0, 4, 0, 0)
     assert ConcurrencyBudget(20.0, 0).may_retry(0.0, 5, 0, 0)
 
 
-def test_the_circuit_breakers_bound_does_not_know_the_load():
+def test_the_circuit_breakers_retry_limit_ignores_the_load():
     budget = FixedBudget(3)
     assert [budget.may_retry(0.0, 1000, 1000, retrying) for retrying in range(5)] == [True, True, True, False, False]
 
@@ -48,11 +48,11 @@ def test_the_circuit_breakers_bound_does_not_know_the_load():
 # ---- tower's
 
 
-def test_an_empty_budget_pays_for_nothing():
+def test_an_empty_budget_allows_no_retry():
     assert admitted(TokenBudget(1.0, 0.0, 1.0, now=0.0)) == 0
 
 
-def test_the_reserve_is_there_without_requests():
+def test_the_reserve_is_available_without_requests():
     assert admitted(TokenBudget(1.0, 5.0, 1.0, now=0.0)) == 5
     assert admitted(TokenBudget(0.2, 10.0, 10.0, now=0.0)) == 100
 
@@ -82,7 +82,7 @@ def test_without_a_ratio_only_the_reserve_is_spent():
     assert admitted(budget) == 20
 
 
-def test_a_deposit_is_gone_long_after_its_time():
+def test_a_deposit_expires_after_its_ttl():
     budget = TokenBudget(1.0, 0.0, 1.0, now=0.0)
     deposit(budget, 0.0)
     assert admitted(budget, 3.0) == 0
@@ -103,7 +103,7 @@ def test_slots_expire_one_by_one():
     assert budget.may_retry(now, 0, 0, 0)  # the first is gone, the second and third pay
 
 
-def test_what_was_withdrawn_comes_back_with_time():
+def test_withdrawals_expire_over_time():
     budget = TokenBudget(1.0, 5.0, 1.0, now=0.0)
     assert admitted(budget, 0.0) == 5
     assert admitted(budget, 0.5) == 0
@@ -111,7 +111,7 @@ def test_what_was_withdrawn_comes_back_with_time():
 
 
 @pytest.mark.parametrize("ttl_s", [0.5, 61.0])
-def test_a_time_to_live_outside_its_bounds_is_refused(ttl_s):
+def test_a_time_to_live_outside_its_bounds_is_rejected(ttl_s):
     with pytest.raises(ValueError, match="ttl_s"):
         TokenBudget(0.2, 10.0, ttl_s, now=0.0)
 
@@ -142,7 +142,7 @@ class Tower:
         max_size=80,
     )
 )
-def test_balances_equal_towers_after_any_sequence(steps):
+def test_balances_match_the_tower_library_after_any_sequence(steps):
     ttl_s = 8.0  # windows of 0.8 s; steps are in 1/128 s, so that floats are exact enough to compare
     budget, tower = TokenBudget(0.25, 0.0, ttl_s, now=0.0), Tower(ttl_s)
     now = 0.0
@@ -163,7 +163,7 @@ def test_balances_equal_towers_after_any_sequence(steps):
 # ---- which
 
 
-def test_a_policy_takes_the_place_of_the_circuit_breaker():
+def test_a_budget_policy_replaces_the_circuit_breakers_limit():
     assert isinstance(make_budget(None, 3, now=0.0), FixedBudget)
     concurrency = make_budget(RetryBudget(percent=50.0, min_concurrency=1), 3, now=0.0)
     assert concurrency.may_retry(0.0, 20, 0, 9)

@@ -49,7 +49,7 @@ def forwarded(action, path, target, **fields):
     return rewritten(route, route.choose(random.Random(1)), request(target))
 
 
-def test_without_hosts_every_request_goes_to_the_listeners_own_target_and_nothing_is_looked_up():
+def test_without_virtual_hosts_every_request_goes_directly_to_the_listeners_target():
     routes = Router(RouteTable(), default_target="app", source=None, source_metadata=None, port=80, scheme="http")
     assert routes.constant is not None
     assert routes.constant.plain
@@ -63,12 +63,12 @@ def test_a_table_whose_first_rule_takes_everything_needs_no_look_up():
     assert router(hosts=(VirtualHost((rule(Forward(API)),), "", ("a",)),)).constant is None
 
 
-def test_no_rule_is_no_route():
+def test_no_matching_rule_gives_no_route():
     assert router(rule(Forward(API), PathMatch("exact", "/a"))).route(request("/b"), "web") is None
     assert router(hosts=(VirtualHost((rule(Forward(API)),), "", ("a",)),)).route(request(), "web") is None
 
 
-def test_hosts_that_clients_make_up_are_not_all_remembered():
+def test_the_cache_of_client_supplied_hosts_is_bounded():
     routes = router(hosts=(VirtualHost((rule(Forward(API)),), "", ("*.mesh",)),))
     for number in range(3 * HOSTS_REMEMBERED_MAX):
         assert routes.route(request(authority=f"{number}.mesh"), "web") is not None
@@ -115,7 +115,7 @@ def test_prefixes_are_replaced(path, replacement, target, result):
         ("(b)|(a)", r"<\1>", "/a", "/<>"),
     ],
 )
-def test_expressions_are_replaced_and_the_query_is_kept(pattern, substitution, target, result):
+def test_regex_rewrites_keep_the_query(pattern, substitution, target, result):
     head = forwarded(Forward(API, None, RegexRewrite(pattern, substitution)), None, target)
     assert head.target == result.encode()
 
@@ -133,13 +133,13 @@ def test_a_callers_own_original_path_is_replaced():
     assert head.headers == ((b"x-envoy-original-path", b"/a"),)
 
 
-def test_the_targets_host_goes_before_the_rules():
+def test_the_targets_host_rewrite_precedes_the_rules():
     assert forwarded(Forward(API, host_rewrite="b:81"), None, "/").authority == b"b:81"
     own = (WeightedTarget("api", host_rewrite="own"),)
     assert forwarded(Forward(own, host_rewrite="b"), None, "/").authority == b"own"
 
 
-def test_what_only_forwards_is_plain_and_not_copied():
+def test_a_plain_forwarding_route_is_not_copied():
     route = router(rule(Forward(API), PathMatch("prefix", "/"), timeouts=Timeouts(1.0))).route(request(), "web")
     head = request()
     assert route.plain
@@ -176,7 +176,7 @@ def test_targets_get_their_shares_and_none_without_weight():
         (Redirect(path="/x"), "", "/p", "", "/x"),
     ],
 )
-def test_redirects_say_where_as_envoy_does(redirect, authority, target, forwarded_proto, location):
+def test_redirect_locations_match_envoys(redirect, authority, target, forwarded_proto, location):
     headers = ((b"x-forwarded-proto", forwarded_proto.encode()),) if forwarded_proto else ()
     route = router(rule(redirect, PathMatch("prefix", "/p"))).route(request(target), "web")
     answer = route.answer(request(target, authority=authority, headers=headers))
@@ -185,7 +185,7 @@ def test_redirects_say_where_as_envoy_does(redirect, authority, target, forwarde
     assert not route.plain
 
 
-def test_direct_responses_are_answered_here():
+def test_direct_responses_are_local_replies():
     route = router(rule(DirectResponse(404, "gone", "text/html"))).constant
     answer = route.answer(request())
     assert (answer.status, answer.body, answer.headers) == (404, b"gone", ((b"content-type", b"text/html"),))
@@ -258,7 +258,7 @@ def edited(headers, values, *, response=False, **context):
         ("%PROTOCOL% %ROUTE_NAME% %START_TIME%", b"HTTP/1.1 r1 1970-01-01T00:00:01.500Z"),
     ],
 )
-def test_operators_are_filled_in(text, value):
+def test_header_operators_are_expanded(text, value):
     headers = edited(
         ((b"x-b", b"b"),), (("x-new", text),),
         remote_address="[::1]:5", peer_uri_san="spiffe://a/b", started_at_s=1.5,
@@ -266,13 +266,13 @@ def test_operators_are_filled_in(text, value):
     assert headers[b"x-new"] == value
 
 
-def test_a_header_that_was_to_name_the_caller_never_keeps_the_callers_own_word():
+def test_an_identity_header_never_keeps_the_callers_own_value():
     assert edited(((b"x-peer", b"forged"),), (("x-peer", "%DOWNSTREAM_PEER_URI_SAN%"),)) == {}
     hostile = edited((), (("x-peer", "%DOWNSTREAM_PEER_URI_SAN%"),), peer_uri_san="a\r\nx-admin: 1")
     assert hostile == {}
 
 
-def test_responses_know_the_upstream_and_requests_do_not():
+def test_only_response_headers_can_use_upstream_operators():
     values = (("x-host", "%UPSTREAM_HOST% %RESPONSE_CODE% %REQ(x-b)%"),)
     headers = edited(((b"x-b", b"b"),), values, response=True, upstream_host="10.0.0.1:80", response_status=200)
     assert headers == {b"x-host": b"10.0.0.1:80 200 b"}
@@ -293,12 +293,12 @@ def test_responses_know_the_upstream_and_requests_do_not():
         HeaderEdits(remove=(":path",)),
     ],
 )
-def test_edits_that_mean_nothing_or_touch_what_is_not_theirs_are_refused_with_their_place(edits):
+def test_invalid_or_protected_header_edits_are_rejected_with_their_position(edits):
     with pytest.raises(ConfigError, match="route table 't', host '\\*', rule r"):
         router(Rule(Forward(API), "r", request_headers=edits))
 
 
-def test_a_bad_expression_is_refused_with_its_place():
+def test_an_invalid_regex_is_rejected_with_its_position():
     bad = RouteMatch(headers=(NamedMatch("x", StringMatch("regex", "(")),))
     with pytest.raises(ConfigError, match="route table 't', host"):
         router(Rule(Forward(API), "r", (bad,)))
@@ -344,7 +344,7 @@ def test_a_host_in_another_spelling_is_the_same_host(kind, others):
         ("te", "trailers", {"te_trailers": True}),
     ],
 )
-def test_conditions_on_headers_hold_of_those_that_a_head_keeps_elsewhere(name, value, fields):
+def test_header_conditions_match_fields_stored_outside_the_header_list(name, value, fields):
     """Among few rules, and among so many that they are told apart by this header."""
     plain = RequestHead(b"GET", b"/a", b"b", b"web:80", ())
     asked = RequestHead(b"GET", b"/a", b"b", b"web:80", (), **fields)

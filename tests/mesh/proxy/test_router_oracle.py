@@ -49,7 +49,7 @@ def disagreements(cases, seed):
     return hits, wrong
 
 
-def test_the_router_finds_the_rule_that_trying_one_by_one_finds():
+def test_the_router_agrees_with_a_linear_scan():
     hits, wrong = disagreements(CASES, SEED)
     assert wrong == []
     assert CASES // 4 < hits < CASES  # the cases say something
@@ -60,7 +60,7 @@ def test_an_index_too_large_to_merge_in_advance_finds_the_same(monkeypatch):
     assert disagreements(2000, SEED + 1)[1] == []
 
 
-def test_many_rules_for_one_path_are_told_apart_by_values_of_the_request():
+def test_many_rules_for_one_path_are_distinguished_by_request_values():
     rng = random.Random(SEED)
     rules = tuple(
         Rule(

@@ -53,21 +53,21 @@ def exchange(**fields):
         (TapFilter(target="other"), False),
     ],
 )
-def test_all_that_is_asked_for_must_hold(wanted, matches):
+def test_all_conditions_of_a_filter_must_match(wanted, matches):
     assert compile_filter(wanted)(exchange()) is matches
 
 
-def test_status_zero_is_no_answer():
+def test_status_zero_means_no_response():
     assert compile_filter(TapFilter(status="0"))(exchange(status=0))
 
 
 @pytest.mark.parametrize("status", ["5", "6xx", "5x", "99", "abc", "0xx", "600", "5xxx"])
-def test_a_status_that_is_none_is_refused(status):
+def test_an_invalid_status_is_rejected(status):
     with pytest.raises(ConfigError, match="neither a status"):
         compile_filter(TapFilter(status=status))
 
 
-def test_credentials_are_never_shown_and_queries_only_when_asked_for():
+def test_credentials_are_never_shown_and_queries_only_on_request():
     brief = record_of(exchange(), 10.5, 1000.0, service="web", direction="outbound", headers=False)
     assert (brief.path, brief.request_headers, brief.response_headers) == ("/api/x", (), ())
     assert (brief.at_s, brief.duration_s, brief.request_id, brief.source) == (1010.0, 0.5, "id-1", "web")
@@ -92,7 +92,7 @@ def described(*rules):
     return list(described_routes(table, proxy_id="p", listener="127.0.0.1:1", target="api"))
 
 
-def test_routes_in_words():
+def test_routes_are_described_in_words():
     (default,) = described_routes(RouteTable(), proxy_id="p", listener="127.0.0.1:1", target="api")
     assert (default.matches, default.action) == ((), "to api")
     match = RouteMatch(

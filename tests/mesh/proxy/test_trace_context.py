@@ -82,7 +82,7 @@ def test_b3_is_read(headers, context):
     st.booleans(),
     st.one_of(st.none(), st.integers(1, 2**64 - 1)),
 )
-def test_what_is_written_is_read_again(form, trace_id, span_id, sampled, parent_id):
+def test_trace_headers_round_trip(form, trace_id, span_id, sampled, parent_id):
     headers = place_headers(form, trace_id, span_id, sampled=sampled, parent_id=parent_id)
     assert read_context(dict(headers)) == RemoteContext(form, trace_id, span_id, sampled)
     narrow = TraceContext(trace_id & (1 << 64) - 1 or 1, span_id, parent_id, "b3multi", narrow=True)
@@ -103,7 +103,7 @@ def test_what_is_written_is_read_again(form, trace_id, span_id, sampled, parent_
         ),
     )
 )
-def test_whatever_a_caller_sends_one_place_comes_out(named):
+def test_any_input_gives_exactly_one_trace_context(named):
     context = read_context(named)
     headers = (*named.items(), (b"other", b"kept"))
     if context is not None and context.trace_id:

@@ -59,7 +59,7 @@ def test_append_is_not_acknowledged_before_it_is_durable() -> None:
     assert index in acknowledged
 
 
-def test_heartbeats_are_answered_while_the_disk_is_busy() -> None:
+def test_heartbeats_get_responses_while_the_disk_is_busy() -> None:
     world, leader = at_peace(7)
     follower = others(world, leader)[0]
     world.faults.slow_disk = 1.0

@@ -32,7 +32,7 @@ def test_server_back_from_a_partition_does_not_move_the_term() -> None:
     assert {world.node(name).term for name in world.hosts} == {term}
 
 
-def test_one_server_that_cannot_hear_the_leader_does_not_depose_it() -> None:
+def test_one_server_that_cannot_receive_from_the_leader_does_not_depose_it() -> None:
     world = World(22, "abc")
     leader = world.wait_leader()
     deaf = others(world, leader)[0]
@@ -54,7 +54,7 @@ def test_bridge_to_a_leader_without_quorum_does_not_keep_a_majority_from_electin
     world.commit(b"again", seconds=10.0)
 
 
-def test_leader_that_hears_nobody_steps_down_although_all_hear_it() -> None:
+def test_a_leader_that_receives_nothing_steps_down_although_it_can_send() -> None:
     world = World(24, "abc")
     leader = world.wait_leader()
     for other in others(world, leader):
@@ -77,7 +77,7 @@ def test_member_with_a_higher_term_and_a_shorter_log_does_not_freeze_the_group()
     assert len({world.node(name).term for name in world.hosts}) == 1
 
 
-def test_server_that_is_asking_around_itself_still_gives_its_vote() -> None:
+def test_a_server_in_pre_vote_still_grants_its_vote() -> None:
     world, leader = at_peace(28)
     voter, rival = others(world, leader)
     world.isolate(voter)

@@ -22,7 +22,7 @@ from tests.sim.raft_steps import others
 from tests.sim.raft_world import CONFIG, World
 
 
-def test_two_leaders_that_change_the_membership_in_turn_have_no_majorities_apart() -> None:
+def test_alternating_membership_changes_never_create_disjoint_majorities() -> None:
     """raft-dev, July 2015. What the second leader is told does not matter here: nothing committed may be lost."""
     world = World(100, "abcde", bootstrap="abcd")
     world.follow("e")
@@ -69,7 +69,7 @@ def test_append_that_arrives_while_a_snapshot_is_installed_is_not_acknowledged_a
     world.recover()
 
 
-def test_chunk_of_another_snapshot_is_not_added_to_the_one_under_way() -> None:
+def test_a_chunk_of_another_snapshot_is_not_added_to_the_one_in_transfer() -> None:
     installation = Installation()
     assert installation.take(SnapshotChunk(2, 10, 1, 0, b"old", False)) == 3
     assert installation.take(SnapshotChunk(2, 20, 2, 3, b"new", False)) == 0
@@ -144,7 +144,7 @@ def test_servers_that_were_all_stopped_go_on_in_the_same_term(late_s: float) -> 
     world.commit(b"after")
 
 
-def test_follower_that_is_always_late_still_stands_when_the_leader_is_gone() -> None:
+def test_a_slow_follower_still_campaigns_when_the_leader_is_gone() -> None:
     world = World(106, "abc")
     leader = world.wait_leader()
     world.run(1.0)
@@ -158,7 +158,7 @@ def test_follower_that_is_always_late_still_stands_when_the_leader_is_gone() -> 
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
-def test_servers_that_stand_at_the_same_moment_do_not_split_the_votes(names: str) -> None:
+def test_simultaneous_candidates_do_not_split_the_votes(names: str) -> None:
     """As on a busy host, which runs the timers of several together."""
     for seed in range(20):
         world = World(seed, names)
@@ -170,7 +170,7 @@ def test_servers_that_stand_at_the_same_moment_do_not_split_the_votes(names: str
         assert world.node(world.wait_leader(3.0)).term == term + 1
 
 
-def test_refused_candidate_asks_again_within_an_election_timeout() -> None:
+def test_a_rejected_candidate_retries_within_an_election_timeout() -> None:
     """The leader's last heartbeat may have reached the others a moment later, and the leader itself answers no more."""
     world = World(107, "abc")
     leader = world.wait_leader()
@@ -184,7 +184,7 @@ def test_refused_candidate_asks_again_within_an_election_timeout() -> None:
     assert node.next_deadline(now) - now <= world.config.election_timeout_s
 
 
-def test_server_whose_disk_is_slow_answers_at_once_who_asks_around() -> None:
+def test_a_server_with_a_slow_disk_responds_to_pre_votes_immediately() -> None:
     world = World(108, "abc")
     leader = world.wait_leader()
     world.run(1.0)

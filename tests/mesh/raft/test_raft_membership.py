@@ -11,7 +11,7 @@ from tests.sim.raft_steps import at_peace, others, successor, without
 from tests.sim.raft_world import World
 
 
-def test_new_leader_refuses_a_membership_change_before_it_committed_in_its_term() -> None:
+def test_new_leader_rejects_a_membership_change_before_it_committed_in_its_term() -> None:
     world = World(1, "abcd")
     leader = world.wait_leader()
     world.run(1.0)
@@ -99,7 +99,7 @@ def test_removed_servers_snapshot_configuration_is_the_one_at_its_index() -> Non
 
 
 @pytest.mark.parametrize("node_id", ["", "x" * 256])
-def test_membership_change_that_peers_could_not_decode_is_refused(node_id: str) -> None:
+def test_membership_change_that_peers_could_not_decode_is_rejected(node_id: str) -> None:
     world = World(64, "abc")
     leader = world.wait_leader()
     world.run(0.5)

@@ -122,24 +122,24 @@ def test_truncated_or_changed_message_is_a_message_or_a_protocol_error(message: 
         ([[[[[[9]]]]]], "nesting"),
     ],
 )
-def test_contradictory_message_is_refused(array: object, reason: str) -> None:
+def test_contradictory_message_is_rejected(array: object, reason: str) -> None:
     with pytest.raises(ProtocolError):
         decode_message(msgspec.msgpack.encode(array))
 
 
-def test_message_over_the_size_limit_is_refused_before_it_is_decoded() -> None:
+def test_message_over_the_size_limit_is_rejected_before_it_is_decoded() -> None:
     with pytest.raises(ProtocolError, match="the limit is"):
         decode_message(b"\x00" * (MESSAGE_BYTES_MAX + 1))
 
 
-def test_text_that_is_not_utf8_is_refused() -> None:
+def test_text_that_is_not_utf8_is_rejected() -> None:
     data = encode_configuration(CONFIGURATION).replace(b"a:1", b"\xff:1")
     for decode in (decode_configuration, decode_snapshot_meta):
         with pytest.raises(ProtocolError):
             decode(data)
 
 
-def test_trailing_bytes_are_refused() -> None:
+def test_trailing_bytes_are_rejected() -> None:
     with pytest.raises(ProtocolError):
         decode_message(encode_message(TimeoutNow(1)) + b"\x00")
 
@@ -155,7 +155,7 @@ def test_trailing_bytes_are_refused() -> None:
         Configuration(tuple(Server(f"{n:03}", "") for n in range(65))),
     ],
 )
-def test_impossible_configuration_is_refused(bad: Configuration) -> None:
+def test_impossible_configuration_is_rejected(bad: Configuration) -> None:
     with pytest.raises(ProtocolError):
         decode_configuration(encode_configuration(bad))
     with pytest.raises(ProtocolError):

@@ -44,13 +44,13 @@ def test_consul_timing_scales(multiplier: int) -> None:
 
 
 @pytest.mark.parametrize("multiplier", [0, 11, -1])
-def test_multiplier_out_of_range_is_refused(multiplier: int) -> None:
+def test_multiplier_out_of_range_is_rejected(multiplier: int) -> None:
     with pytest.raises(ConfigError, match="raft_multiplier"):
         RaftConfig.consul_default(multiplier)
 
 
 @pytest.mark.parametrize(("heartbeat", "lease", "election"), [(0.1, 1.0, 1.0), (0.3, 0.5, 1.0), (0.0, 0.5, 1.0)])
-def test_timing_that_cannot_be_safe_is_refused(heartbeat: float, lease: float, election: float) -> None:
+def test_timing_that_cannot_be_safe_is_rejected(heartbeat: float, lease: float, election: float) -> None:
     with pytest.raises(ConfigError, match="raft timing"):
         RaftConfig(heartbeat_interval_s=heartbeat, lease_s=lease, election_timeout_s=election, retransmit_s=0.5)
 
@@ -85,7 +85,7 @@ def test_merge_never_replaces_a_committed_entry() -> None:
     assert log.last_index == 3
 
 
-def test_committed_entries_are_given_out_in_turns_and_only_when_durable() -> None:
+def test_committed_entries_are_returned_in_batches_and_only_when_durable() -> None:
     log = RaftLog(None, entries(1, [1] * 7))
     log.append(Entry(8, 1, EntryKind.COMMAND, b""))
     log.commit_to(8)
@@ -124,7 +124,7 @@ def send_all_due(sending: Sending, now: float) -> list[int]:
     return offsets
 
 
-def test_more_chunks_of_a_snapshot_are_under_way_while_answers_come_fast() -> None:
+def test_more_snapshot_chunks_are_in_flight_while_responses_are_fast() -> None:
     sending = Sending(1, fast_s=0.1)
     assert send_all_due(sending, 0.0) == [0]
     assert sending.answered(10, 0.05)
@@ -137,7 +137,7 @@ def test_more_chunks_of_a_snapshot_are_under_way_while_answers_come_fast() -> No
     assert send_all_due(sending, 1.0) == [60]
 
 
-def test_snapshot_begins_anew_for_a_follower_that_has_lost_what_it_had() -> None:
+def test_a_snapshot_restarts_for_a_follower_that_lost_its_chunks() -> None:
     sending = Sending(1, fast_s=0.1)
     for offset in range(0, 50, 10):
         send_all_due(sending, 0.0)
@@ -148,7 +148,7 @@ def test_snapshot_begins_anew_for_a_follower_that_has_lost_what_it_had() -> None
     assert 0 in send_all_due(sending, 0.0)
 
 
-def test_snapshot_goes_on_from_the_last_answer_when_chunks_were_lost() -> None:
+def test_a_snapshot_resumes_from_the_last_response_when_chunks_were_lost() -> None:
     sending = Sending(1, fast_s=0.1)
     send_all_due(sending, 0.0)
     assert sending.answered(10, 0.0)
@@ -159,7 +159,7 @@ def test_snapshot_goes_on_from_the_last_answer_when_chunks_were_lost() -> None:
     assert send_all_due(sending, 1.0)[0] == 30
 
 
-def test_last_chunk_of_a_snapshot_is_followed_by_none() -> None:
+def test_nothing_follows_the_last_chunk_of_a_snapshot() -> None:
     sending = Sending(1, fast_s=0.1)
     offset = sending.read()
     assert sending.sent(offset, 10, 0.0, is_last=True)

@@ -10,7 +10,7 @@ from tests.sim.raft_steps import others
 from tests.sim.raft_world import CONFIG, World, configuration
 
 
-def test_voter_that_lost_its_disk_helps_nobody_to_lead_who_lacks_what_it_had_acknowledged() -> None:
+def test_a_voter_that_lost_its_disk_elects_no_leader_that_lacks_acknowledged_entries() -> None:
     world = World(108, "abc")
     leader = world.wait_leader()
     world.run(1.0)
@@ -48,7 +48,7 @@ def test_voter_that_lost_its_disk_remembers_that_when_it_is_stopped_before_it_ha
     world.recover()
 
 
-def test_server_away_since_the_cluster_began_does_not_lead_with_the_vote_of_one_that_lost_its_disk() -> None:
+def test_a_long_absent_server_is_not_elected_by_a_voter_that_lost_its_disk() -> None:
     world = World(112, "abc", founder="a")
     world.run_until(lambda: world.leader() == "a", 5.0, "the first leader")
     world.run_until(lambda: not any(world.hosts[name].disk.withholds_vote for name in "bc"), 5.0, "their votes")
@@ -64,7 +64,7 @@ def test_server_away_since_the_cluster_began_does_not_lead_with_the_vote_of_one_
     world.recover()
 
 
-def test_deposed_leader_commits_nothing_with_one_that_lost_its_disk() -> None:
+def test_a_deposed_leader_commits_nothing_with_a_voter_that_lost_its_disk() -> None:
     world = World(113, "abc")
     deposed = world.wait_leader()
     world.run(1.0)
@@ -130,7 +130,7 @@ def test_one_of_two_voters_that_lost_its_disk_needs_only_the_other() -> None:
     world.recover()
 
 
-def test_removal_that_would_leave_no_majority_is_refused() -> None:
+def test_removal_that_would_leave_no_majority_is_rejected() -> None:
     world = World(115, "abc")
     leader = world.wait_leader()
     world.run(1.0)
@@ -145,7 +145,7 @@ def test_removal_that_would_leave_no_majority_is_refused() -> None:
     world.commit(b"by the two that are left")
 
 
-def test_leader_that_took_itself_out_and_died_is_needed_until_another_knows() -> None:
+def test_a_removed_leader_that_died_is_needed_until_another_server_has_the_change() -> None:
     """Dissertation 4.2.2: the other cannot win against the longer log, and only the first can bring it there."""
     world = World(116, "ab")
     leader = world.wait_leader()

@@ -7,7 +7,7 @@ from tests.sim.raft_steps import at_peace, others, successor, without
 from tests.sim.raft_world import CONFIG, World
 
 
-def test_deposed_leader_answers_no_read_and_its_lease_ends_before_another_leads() -> None:
+def test_a_deposed_leader_serves_no_read_and_its_lease_ends_before_another_leads() -> None:
     world, old = at_peace(30)
     assert world.node(old).lease_valid(world.clock(world.hosts[old]))
     world.isolate(old)
@@ -43,7 +43,7 @@ def test_vote_is_withheld_from_others_while_a_leader_may_hold_a_lease() -> None:
         assert node.vote != rival
 
 
-def test_restarted_server_votes_for_nobody_while_the_leader_it_answered_may_hold_a_lease() -> None:
+def test_a_restarted_server_withholds_its_vote_while_the_previous_leader_may_hold_a_lease() -> None:
     world, leader = at_peace(33)
     voter, rival = others(world, leader)
     world.crash(voter)
@@ -69,7 +69,7 @@ def test_read_waits_for_the_first_commit_of_the_term() -> None:
     world.wait_leader()
 
 
-def test_reads_are_answered_only_by_a_round_that_began_after_them() -> None:
+def test_reads_are_confirmed_only_by_a_round_that_began_after_them() -> None:
     world, leader = at_peace(35)
     world.isolate(leader)
     host = world.hosts[leader]
@@ -84,7 +84,7 @@ def test_reads_are_answered_only_by_a_round_that_began_after_them() -> None:
     assert not host.reads, "the read failed when the leadership ended"
 
 
-def test_leader_without_a_quorum_falls_silent_when_its_lease_ends() -> None:
+def test_a_leader_without_a_quorum_stops_serving_when_its_lease_ends() -> None:
     world, leader = at_peace(37)
     for other in others(world, leader):
         world.blocked.add((other, leader))
@@ -104,7 +104,7 @@ def test_leader_without_a_quorum_falls_silent_when_its_lease_ends() -> None:
     assert max(sent) <= cut_at + CONFIG.lease_s + 0.01
 
 
-def test_server_that_starts_again_does_not_say_that_it_has_just_heard_a_leader() -> None:
+def test_a_restarted_server_does_not_claim_recent_leader_contact() -> None:
     world, leader = at_peace(93)
     away = next(name for name in world.hosts if name != leader)
     world.crash(away)

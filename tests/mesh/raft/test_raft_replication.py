@@ -105,7 +105,7 @@ def test_lost_acknowledgements_do_not_stop_the_stream() -> None:
     assert world.acknowledged[b"59"] > 0
 
 
-def test_proposals_beyond_the_uncommitted_limit_are_refused_and_accepted_again_later() -> None:
+def test_proposals_beyond_the_uncommitted_limit_are_rejected_and_accepted_again_later() -> None:
     world, leader = at_peace(71, config=replace(CONFIG, uncommitted_bytes_max=100))
     node, clock = world.node(leader), world.clock(world.hosts[leader])
     world.isolate(*others(world, leader))
@@ -118,14 +118,14 @@ def test_proposals_beyond_the_uncommitted_limit_are_refused_and_accepted_again_l
     world.commit(b"x" * 20)
 
 
-def test_entry_over_the_limit_is_refused() -> None:
+def test_entry_over_the_limit_is_rejected() -> None:
     world = World(72, "a", config=replace(CONFIG, entry_bytes_max=10))
     world.wait_leader()
     with pytest.raises(LimitExceeded, match="log entry has 11 bytes"):
         world.node("a").propose(b"x" * 11, 0.0)
 
 
-def test_follower_refuses_proposals_and_names_the_leader() -> None:
+def test_follower_rejects_proposals_and_names_the_leader() -> None:
     world, leader = at_peace(73)
     with pytest.raises(NotLeader) as caught:
         world.node(others(world, leader)[0]).propose(b"x", 0.0)

@@ -11,7 +11,7 @@ from tests.sim.raft_steps import at_peace, fill, others, without
 from tests.sim.raft_world import CONFIG, World, seal_snapshot
 
 
-def test_follower_that_was_away_too_long_catches_up_by_snapshot_and_continues() -> None:
+def test_a_follower_that_was_down_too_long_catches_up_by_snapshot_and_continues() -> None:
     world = World(10, "abc")
     leader = world.wait_leader()
     away = others(world, leader)[0]
@@ -91,7 +91,7 @@ def test_snapshot_older_than_the_log_removes_nothing_that_was_acknowledged() -> 
     assert log.last_index == last
 
 
-def test_log_behind_a_snapshot_under_way_is_kept_so_that_it_is_not_installed_in_a_loop() -> None:
+def test_the_log_after_a_snapshot_in_transfer_is_kept_to_avoid_an_install_loop() -> None:
     world = World(17, "abc", config=replace(CONFIG, chunk_bytes=12))
     leader = world.wait_leader()
     away = others(world, leader)[0]

@@ -107,17 +107,17 @@ def head(path=b"/"):
     return RequestHead(b"GET", path, None, b"api", ())
 
 
-def test_an_allowing_policy_without_rules_lets_nobody_in():
+def test_an_allow_policy_without_rules_admits_no_caller():
     assert not compiled([{}], (), default_allow=True).verdict("web", head()).allowed
     assert compiled([{"rules": [{}]}], (), default_allow=True).verdict("web", head()).allowed
 
 
-def test_what_an_intention_denies_stays_denied():
+def test_a_caller_that_an_intention_denies_stays_denied():
     everybody = [{"rules": [{}]}]
     assert not compiled(everybody, (SourceRule("web", "deny"),), default_allow=True).verdict("web", head()).allowed
 
 
-def test_a_caller_without_a_certificate_is_no_principal():
+def test_a_caller_without_a_certificate_has_no_principal():
     anyone, nobody = (
         [{"rules": [{"from": [{"source": {"principals": ["*"]}}]}], "action": action}] for action in ("ALLOW", "DENY")
     )

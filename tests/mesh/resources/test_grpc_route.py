@@ -30,16 +30,16 @@ def rules(*matches):
         ({"type": "RegularExpression", "service": "a"}, PathMatch("regex", "/(?:a)/[^/]+")),
     ],
 )
-def test_a_method_is_a_path(method, path):
+def test_a_grpc_method_becomes_a_path_match(method, path):
     assert [match.path for match in rules({"method": method})] == [path]
 
 
-def test_a_method_without_a_name_is_refused():
+def test_a_method_without_a_name_is_rejected():
     with pytest.raises(ConfigError, match="set service, method or both"):
         rules({"method": {"type": "Exact"}})
 
 
-def test_metadata_alone_is_about_every_method():
+def test_a_metadata_match_alone_applies_to_every_method():
     (match,) = rules({"headers": [{"name": "X-Canary", "value": "1"}]})
     assert match.path == PathMatch("segment", "/")
     assert match.headers[0].name == "x-canary"

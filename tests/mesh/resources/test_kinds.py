@@ -67,7 +67,7 @@ def entries(kind, spec):
 
 
 @pytest.mark.parametrize(("kind", "way", "shape"), FIELDS, ids=lambda one: one.name if hasattr(one, "spec") else "")
-def test_a_field_makes_a_difference_or_is_refused_or_said_to_make_none(kind, way, shape):
+def test_each_field_has_an_effect_or_is_rejected_or_noted(kind, way, shape):
     documents = [minimal(kind.spec, way, number) for number in (0, 1)]
     judged = [judge(kind.spec, document) for document in documents]
     if isinstance(shape, Refused):
@@ -97,7 +97,7 @@ def leaves(value, keys=()):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ALL, ids=lambda kind: kind.name)
-def test_whatever_is_given_is_kept_or_told(kind):
+def test_every_given_field_is_stored_or_reported(kind):
     rng = random.Random(7)
     for _ in range(1000):
         document = any_document(kind.spec, rng)
@@ -122,7 +122,7 @@ def is_harmless(kind, keys):
     )
 
 
-def test_what_is_refused_takes_its_match_along():
+def test_a_rejected_field_drops_its_whole_match():
     refused = {"uri": {"exact": "/a"}, "statPrefix": "a"}
     spec = {"hosts": ["shop"], "http": [
         {"match": [refused, {"uri": {"exact": "/b"}}], "redirect": {"uri": "/c"}},

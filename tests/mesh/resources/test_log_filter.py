@@ -16,7 +16,7 @@ from mesh.resources.istio.log_filter import STATUSES, logged_statuses
         ("response.code == 1 || response.code == 2 && response.code == 3", lambda status: status == 1),
     ],
 )
-def test_it_holds_of_the_statuses_that_it_says(expression, holds):
+def test_a_filter_matches_the_specified_statuses(expression, holds):
     assert logged_statuses(expression) == tuple(filter(holds, STATUSES))
 
 
@@ -26,6 +26,6 @@ def test_it_holds_of_the_statuses_that_it_says(expression, holds):
      "response.code = 1", "response.code == 1 response.code == 2", "response.code == response.code",
      "(" * 5000, "response.code == (", pytest.param("response.code > " + "9" * 5000, id="a huge number")],
 )  # fmt: skip
-def test_what_it_cannot_say_is_refused(expression):
+def test_an_unsupported_expression_is_rejected(expression):
     with pytest.raises(ConfigError, match=r"unexpected .*: only `response\.code`"):
         logged_statuses(expression)

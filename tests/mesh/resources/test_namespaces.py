@@ -47,7 +47,7 @@ def targets(compiled) -> dict[str, tuple[str, str]]:
         ("orders", "shop", "default", False),
     ],
 )
-def test_rules_are_for_the_service_of_that_namespace(host, namespace, home, counts):
+def test_rules_apply_to_the_service_of_their_namespace(host, namespace, home, counts):
     found = chain(ROUTE.format(host=host, namespace=namespace, to=host), homes={"orders": home})
     assert targets(found) == ({"v1.orders": ("orders", "")} if counts else {})
 
@@ -78,7 +78,7 @@ spec:
     assert found.policies["v1.shop/orders"].limits.connections_max == 7
 
 
-def test_what_is_stored_for_the_name_holds_in_every_namespace():
+def test_entries_stored_for_the_bare_name_apply_in_every_namespace():
     text = ROUTE.format(host="web", namespace="default", to=f"orders.shop.{LOCAL}")
     resolver = ConfigEntry("service-resolver", "orders", {"Subsets": {"v1": {"Filter": "Service.Port == 1"}}})
     http = ConfigEntry("service-defaults", "orders", {"Protocol": "http"})
@@ -88,7 +88,7 @@ def test_what_is_stored_for_the_name_holds_in_every_namespace():
     ]
 
 
-def test_of_one_name_in_several_namespaces_the_caller_means_its_own():
+def test_a_name_in_several_namespaces_resolves_to_the_callers_own():
     text = "---".join(ROUTE.format(host="orders", namespace=one, to="orders") for one in ("shop", "billing"))
     for caller in ("shop", "billing"):
         found = chain(text, homes={"orders": SCATTERED}, caller=caller)
@@ -97,7 +97,7 @@ def test_of_one_name_in_several_namespaces_the_caller_means_its_own():
     assert (others.routes.hosts, others.target.instances) == ((), (Instances("orders"),))
 
 
-def test_where_instances_are():
+def test_the_namespaces_of_instances_are_found():
     assert home_of([]) == home_of([{}, {"namespace": "default"}]) == "default"
     assert home_of([{"namespace": "shop"}]) == "shop"
     assert home_of([{}, {"namespace": "shop"}]) == SCATTERED

@@ -13,7 +13,7 @@ def report(worker: str, requests: int, errors: int = 0, target: str = "v2.api") 
     return TargetReport(worker, "web", target, requests, errors, (requests, 0, 0, 0))
 
 
-def test_requests_of_all_workers_count_from_the_first_look_on():
+def test_requests_of_all_workers_count_from_the_first_sample():
     watch = Watch("v2")
     watch.look([report("a", 50), report("b", 7, target="v1.api")], complete=True)
     assert watch.seen == Answers()
@@ -21,7 +21,7 @@ def test_requests_of_all_workers_count_from_the_first_look_on():
     assert watch.seen == Answers(15, 1, (15, 0, 0, 0))
 
 
-def test_a_worker_that_was_not_heard_at_first_has_a_past():
+def test_earlier_counts_of_a_late_reporting_worker_are_excluded():
     watch = Watch("v2")
     watch.look([report("a", 50)], complete=False)
     watch.look([report("a", 50), report("b", 1000, 900)], complete=True)
@@ -29,7 +29,7 @@ def test_a_worker_that_was_not_heard_at_first_has_a_past():
     assert watch.seen == Answers(1, 0, (1, 0, 0, 0))
 
 
-def test_a_worker_that_begins_anew_loses_nothing_of_what_was_seen():
+def test_a_restarted_worker_loses_no_counted_requests():
     watch = Watch("v2")
     watch.look([], complete=True)
     for requests in (40, 3, 5):
@@ -48,9 +48,9 @@ def test_a_worker_that_begins_anew_loses_nothing_of_what_was_seen():
         (Answers(1000, 0, (0, 0, 0, 1000)), "p99 latency is 1000 ms, more than 250 ms"),
     ],
 )
-def test_it_fails_too_often_or_takes_too_long(answers, problem):
+def test_a_canary_fails_on_its_error_rate_or_latency(answers, problem):
     assert LIMITS.problem(answers, BOUNDS) == problem
 
 
-def test_without_a_limit_any_latency_will_do():
+def test_without_a_limit_any_latency_passes():
     assert Limits(1.0, 0.0, 1).problem(Answers(100, 0, (0, 0, 0, 100)), BOUNDS) == ""

@@ -30,7 +30,7 @@ def rules(http, **spec):
         ({"regex": "ftp"}, ("ftp",)),  # no request has it
     ],
 )
-def test_a_scheme_is_one_of_two(given, schemes):
+def test_a_scheme_must_be_http_or_https(given, schemes):
     (rule,) = rules({"match": [{"scheme": given}], "route": ROUTE})
     assert rule.matches[0].schemes == schemes
 
@@ -48,12 +48,12 @@ def test_a_method_may_be_a_pattern():
         ({"derivePort": "FROM_REQUEST_PORT", "prefixRewrite": "/b"}, Redirect(prefix_rewrite="/b")),
     ],
 )
-def test_redirects_have_the_port_of_their_scheme_if_so_asked(given, redirect):
+def test_a_redirect_can_derive_its_port_from_the_scheme(given, redirect):
     (rule,) = rules({"redirect": given})
     assert rule.action == redirect
 
 
-def test_an_answer_may_come_in_base64():
+def test_a_direct_response_body_may_be_base64():
     def answer(data: bytes):
         return rules({"directResponse": {"status": 503, "body": {"bytes": base64.b64encode(data).decode()}}})
 

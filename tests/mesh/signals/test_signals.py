@@ -20,7 +20,7 @@ def shown(*rows: Counted, lived_s: float = 1.0) -> Shown:
     return Shown(lived_s, rows)
 
 
-def test_a_rate_is_what_came_between_two_looks():
+def test_a_rate_is_the_difference_between_two_samples():
     memory = Memory()
     memory.take({1: shown(counted(1000))}, 0.0, 60.0)  # from before anybody looked
     assert answer(memory, SignalsAsked()).edges == ()
@@ -41,7 +41,7 @@ def test_a_new_worker_that_misses_its_first_poll_is_counted_from_zero():
     assert edge.counts.requests == 20
 
 
-def test_a_worker_that_comes_later_begins_at_zero_and_one_that_goes_takes_nothing_away():
+def test_a_new_worker_starts_at_zero_and_a_removed_one_lowers_no_count():
     memory = Memory()
     memory.take({1: shown(counted(500))}, 0.0, 0.0)
     memory.take({1: shown(counted(510)), 2: shown(counted(7))}, 10.0, 10.0)
@@ -50,7 +50,7 @@ def test_a_worker_that_comes_later_begins_at_zero_and_one_that_goes_takes_nothin
     assert memory.window(60.0) == (20.0, {WEB_API: Counts(18, latencies=(18,))})
 
 
-def test_what_a_worker_counted_for_an_earlier_agent_is_no_flood():
+def test_counts_from_before_an_agent_restart_cause_no_spike():
     memory = Memory()
     memory.take({}, 0.0, 0.0)
     memory.take({1: shown(counted(1_000_000), lived_s=86400.0)}, 10.0, 10.0)
@@ -58,7 +58,7 @@ def test_what_a_worker_counted_for_an_earlier_agent_is_no_flood():
     assert memory.window(60.0)[1][WEB_API].requests == 5
 
 
-def test_one_of_two_instances_that_ends_is_no_flood():
+def test_removing_one_of_two_instances_causes_no_spike():
     memory = Memory()
     memory.take({1: shown(counted(500, number=1), counted(500, number=2))}, 0.0, 0.0)
     memory.take({1: shown(counted(501, number=2))}, 10.0, 10.0)
@@ -66,7 +66,7 @@ def test_one_of_two_instances_that_ends_is_no_flood():
     assert memory.window(60.0)[1][WEB_API].requests == 5
 
 
-def test_a_worker_that_does_not_answer_once_is_counted_the_next_time():
+def test_a_worker_that_misses_a_poll_is_counted_the_next_time():
     memory = Memory()
     memory.take({1: shown(counted(5))}, 0.0, 0.0)
     memory.take({}, 10.0, 10.0)
@@ -97,7 +97,7 @@ def test_a_clock_that_is_set_back_loses_nothing():
     assert memory.minutes() == {101: Counts(9, latencies=(9,))}
 
 
-def test_too_many_edges_are_remembered_by_their_service():
+def test_edges_beyond_the_limit_are_aggregated_by_service():
     memory = Memory()
     memory.take({1: shown()}, 0.0, 0.0)
     rows = [counted(number, number=number, source=f"s{number}") for number in range(1, EDGES_MAX + 11)]
@@ -107,7 +107,7 @@ def test_too_many_edges_are_remembered_by_their_service():
     assert edges["*", "api", "http"].requests == sum(range(1, 11))
 
 
-def test_agents_answers_add_up_whatever_their_order():
+def test_agent_reports_add_up_in_any_order():
     rng = random.Random(21)
     answers = []
     for _ in range(5):
@@ -127,13 +127,13 @@ def test_agents_answers_add_up_whatever_their_order():
     assert merged([]) == Signals()
 
 
-def test_a_service_s_total_includes_the_denied_calls_of_callers_without_a_sidecar():
+def test_a_services_total_includes_the_denied_calls_of_callers_without_a_sidecar():
     edges = [EdgeSignals("web", "api", "http", 1.0, Counts(60)), EdgeSignals("", "api", "http", 0.0, Counts(denied=90))]
     (service,) = by_destination(edges)
     assert (service.counts.requests, service.counts.denied) == (150, 90)
 
 
-def test_every_agent_s_silent_applications_are_told():
+def test_every_agent_reports_its_applications_that_do_not_listen():
     one, other = (Silent("api", node, "127.0.0.1:80") for node in ("n1", "n2"))
     assert merged([Signals(silent=(other,)), Signals(silent=(one,))]).silent == (one, other)
 
@@ -155,11 +155,11 @@ def test_percentiles_are_read_from_buckets(latencies, share, expected):
     assert (found and (pytest.approx(found.milliseconds), found.is_bound)) == expected
 
 
-def test_few_failures_of_many_are_better_than_one_of_one():
+def test_a_few_failures_among_many_rank_better_than_one_of_one():
     shares = [Counts(total, failed).failed_at_least for failed, total in ((50, 100), (1, 1), (30, 1000), (0, 9))]
     assert [round(share, 2) for share in shares] == [0.4, 0.21, 0.02, 0.0]
 
 
-def test_a_service_s_busiest_protocol_comes_last():
+def test_a_services_busiest_protocol_comes_last():
     edges = [EdgeSignals("web", "api", "http", 1.0, Counts(60)), EdgeSignals("web", "api", "tcp", 0.0, Counts())]
     assert [one.protocol for one in by_destination(edges)] == ["tcp", "http"]

@@ -112,7 +112,7 @@ def fresh(cluster_id: str = "there") -> tuple[Datacenter, Datacenter]:
     max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture]
 )
 @given(steps=steps)
-def test_whoever_follows_has_in_the_end_what_there_is(steps: list[tuple[str, Change]], monkeypatch: pytest.MonkeyPatch):
+def test_a_secondary_converges_to_the_primary(steps: list[tuple[str, Change]], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(acl_copies, "PAGE_ROWS_MAX", 2)
     monkeypatch.setattr(acl_copies, "REMEMBERED_MAX", 6)
     here, there, copying = Datacenter("here"), Datacenter("there"), Copying()
@@ -146,7 +146,7 @@ def test_whoever_follows_has_in_the_end_what_there_is(steps: list[tuple[str, Cha
     assert here.index == before
 
 
-def test_a_change_costs_as_much_as_it_changes():
+def test_the_size_of_an_update_is_proportional_to_the_change():
     here, there = fresh()
     there.write(*(AclSet(AclToken(f"a{n}", secret(f"a{n}"))) for n in range(300)))
     assert follow(here, there) == 300
@@ -157,14 +157,14 @@ def test_a_change_costs_as_much_as_it_changes():
     assert here.rights(secret("b")) is None
 
 
-def test_a_restarted_server_remembers_enough_for_who_has_the_last_change():
+def test_a_restarted_server_can_still_send_incremental_updates():
     here, there = fresh()
     there.write(AclSet(AclToken("local", secret("b"), is_local=True)))
     there.restart()
     assert follow(here, there) == 0
 
 
-def test_another_cluster_in_its_place_is_copied_anew():
+def test_a_replaced_primary_causes_a_full_sync():
     here, _ = fresh()
     other = Datacenter("rebuilt")
     other.write(AclSet(policy("q")))
@@ -174,7 +174,7 @@ def test_another_cluster_in_its_place_is_copied_anew():
     assert here.rights(secret("t")) is None
 
 
-def test_one_that_lost_its_last_entries_is_copied_anew():
+def test_a_primary_that_lost_its_last_entries_causes_a_full_sync():
     here, there = fresh()
     there.store, there.index = Store(), 10
     there.store.roots.cluster_id = "there"
@@ -183,7 +183,7 @@ def test_one_that_lost_its_last_entries_is_copied_anew():
     assert here.table.copies == {("policy", "q")}
 
 
-def test_what_a_datacenter_had_before_goes_on_unless_it_is_the_same():
+def test_a_datacenters_earlier_objects_stay_unless_the_primary_has_the_same():
     here, there = Datacenter("here"), Datacenter("there")
     here.write(
         AclSet(policy("mine", name="shop")),
@@ -211,7 +211,7 @@ def policy_of(where: Datacenter, policy_id: str) -> AclPolicy:
     return where.table.rows["policy", policy_id]
 
 
-def test_secrets_stay_and_a_word_that_can_be_guessed_has_no_digest():
+def test_secrets_are_kept_and_a_guessable_secret_has_no_digest():
     here, there = Datacenter("here"), Datacenter("there")
     there.write(
         AclSet(AclToken("a", "root")),
@@ -227,7 +227,7 @@ def test_secrets_stay_and_a_word_that_can_be_guessed_has_no_digest():
     assert here.table.token_of(here.table.token_of(secret("b")).digest.hex()) is None
 
 
-def test_nobody_can_make_a_first_token_beside_the_copies():
+def test_acls_cannot_be_bootstrapped_beside_replicated_tokens():
     here, there = Datacenter("here"), Datacenter("there")
     there.write(AclSet(AclToken(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)))
     follow(here, there)
@@ -238,7 +238,7 @@ def test_nobody_can_make_a_first_token_beside_the_copies():
     assert here.rights(secret("b")) is None
 
 
-def test_a_method_that_goes_takes_no_copies_with_it():
+def test_deleting_an_auth_method_deletes_no_replicated_tokens():
     here, there = Datacenter("here"), Datacenter("there")
     there.write(AclSet(AclToken("a", secret("a"), auth_method="corp")))
     follow(here, there)
@@ -251,7 +251,7 @@ def test_a_method_that_goes_takes_no_copies_with_it():
     assert here.rights(secret("b")) is None
 
 
-def test_a_copy_that_is_written_here_is_this_datacenters_own_from_then_on():
+def test_a_replicated_object_becomes_local_when_it_is_written_locally():
     """As in one that has become the primary."""
     here, _ = fresh()
     token = here.table.token_of(secret("t"))
@@ -260,7 +260,7 @@ def test_a_copy_that_is_written_here_is_this_datacenters_own_from_then_on():
     assert here.table.token_of(secret("t")).description == "new"
 
 
-def test_changes_are_remembered_up_to_a_limit(monkeypatch):
+def test_the_change_log_is_bounded(monkeypatch):
     monkeypatch.setattr(acl_copies, "REMEMBERED_MAX", 2)
     recent = RecentChanges(5)
     for index in (6, 7, 7):

@@ -69,13 +69,13 @@ def applied(*history: Command) -> Fsm:
 
 @settings(max_examples=80, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories)
-def test_a_changed_answer_has_the_index_of_the_change_and_wakes_its_watchers(history):
+def test_a_changed_result_has_the_index_of_the_change_and_wakes_its_watchers(history):
     assert_changes_are_told(history, QUERIES)
 
 
 @settings(max_examples=80, deadline=None)
 @given(histories)
-def test_a_snapshot_holds_all_of_it(history):
+def test_a_snapshot_holds_all_acl_state(history):
     fsm, other = applied(*history), Fsm(Store())
     other.restore(99, fsm.snapshot()())()
     assert other.state_hash() == fsm.state_hash()
@@ -84,7 +84,7 @@ def test_a_snapshot_holds_all_of_it(history):
         assert answer_codec(query).decode(answer_codec(query).encode(one.value)) == one.value
 
 
-def test_names_and_secrets_belong_to_one():
+def test_names_and_secrets_are_unique():
     fsm = applied(AclSet(AclPolicy("1", "ops")), AclSet(AclToken("a", "s")))
     for row in (AclPolicy("2", "OPS"), AclToken("b", "s"), AclToken("", "t")):
         assert isinstance(fsm.apply(fsm.applied_index + 1, COMMAND_CODEC.encode(AclSet(row))), Rejected)
@@ -93,7 +93,7 @@ def test_names_and_secrets_belong_to_one():
     assert run(fsm.store, FindAclToken("new")).value.create_index == 3
 
 
-def test_an_auth_method_takes_its_rules_and_tokens_with_it():
+def test_deleting_an_auth_method_deletes_its_rules_and_tokens():
     fsm = applied(
         AclSet(AclAuthMethod("K8s", "kubernetes")),
         AclSet(AclBindingRule("r", "k8s", "role", "ops")),
@@ -104,7 +104,7 @@ def test_an_auth_method_takes_its_rules_and_tokens_with_it():
     assert [len(run(fsm.store, ListAcl(kind)).value) for kind in ("auth-method", "binding-rule", "token")] == [0, 0, 1]
 
 
-def test_bootstrapping_again_takes_the_index_of_the_last_time():
+def test_bootstrapping_again_needs_the_index_of_the_last_bootstrap():
     fsm = applied(AclBootstrap(AclToken("a", "s")))
     for index, cas_index, ok in ((3, 0, False), (4, 2, True), (5, 2, False)):
         result = fsm.apply(index, COMMAND_CODEC.encode(AclBootstrap(AclToken(f"{index}", f"{index}"), cas_index)))
@@ -120,7 +120,7 @@ def restore(fsm: Fsm, saved: Fsm) -> None:
     assert result.work()() == Applied(101)
 
 
-def test_no_backup_opens_a_closed_cluster():
+def test_restoring_a_backup_never_disables_acl_enforcement():
     token, deny = AclSet(AclToken("a", "s")), AclModeSet(AclMode("deny", "deny"))
     closed = applied(deny, token)
     restore(closed, applied())  # of a cluster that had no tokens
@@ -137,12 +137,12 @@ def test_no_backup_opens_a_closed_cluster():
     assert run(closed.store, FindAclToken("t")).value is not None
 
 
-def test_a_backup_of_a_cluster_that_was_never_bootstrapped_can_be():
+def test_a_restored_cluster_that_was_never_bootstrapped_can_be_bootstrapped():
     store = snapshot.restored(applied(AclModeSet(AclMode("deny"))).snapshot()(), written_at=500)
     assert store.acl.bootstrapped_at == 0
 
 
-def test_no_secret_shows_where_a_row_is_printed():
+def test_the_repr_of_a_row_shows_no_secret():
     token = AclToken("accessor", "topsecret")
     method = AclAuthMethod("k8s", "kubernetes", config={"ServiceAccountJWT": "topsecret"})
     for value in (AclSet(token), AclBootstrap(token), AclSet(method), FindAclToken("topsecret"), (replace(token),)):
@@ -151,7 +151,7 @@ def test_no_secret_shows_where_a_row_is_printed():
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.tuples(ids, st.integers(0, 2), st.booleans()), max_size=12), st.integers(0, 3), st.integers(1, 3))
-def test_tokens_whose_time_is_over_are_found_each_time(history, now, at_most):
+def test_expired_tokens_are_found_on_every_query(history, now, at_most):
     table = Store().acl
     ends = {}
     for index, (accessor, end, is_deleted) in enumerate(history, start=1):
@@ -178,7 +178,7 @@ def test_a_new_token_changes_nothing_for_the_others():
     assert run(fsm.store, GetAclMode()).index == 10
 
 
-def test_nothing_is_kept_of_what_strangers_send_as_a_secret():
+def test_unknown_secrets_are_not_cached():
     table = applied(AclSet(AclToken("a", "a"))).store.acl
     sent = "".join(["a", "b"] * 30_000)
     references = sys.getrefcount(sent)

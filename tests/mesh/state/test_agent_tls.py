@@ -16,14 +16,14 @@ def holding_an_authority() -> Store:
     return store
 
 
-def test_it_is_replaced_only_by_who_has_seen_it() -> None:
+def test_agent_tls_settings_are_replaced_only_by_compare_and_set() -> None:
     store = holding_an_authority()
     assert not store.apply(8, AgentTlsSet(AgentTls(required=True), cas_index=0), set())
     assert store.apply(9, AgentTlsSet(AgentTls(required=True), cas_index=7), set())
     assert store.agent_tls == AgentTls(required=True, create_index=7, modify_index=9)
 
 
-def test_servers_that_come_later_get_it_but_no_backup_has_it() -> None:
+def test_new_servers_get_the_agent_ca_but_backups_omit_it() -> None:
     store = holding_an_authority()
     assert restored(capture(store)()).agent_tls == store.agent_tls
     backup = b"".join(capture(store, as_backup=True)())
@@ -43,5 +43,5 @@ def test_the_latest_key_holds_a_name_until_its_certificate_expires() -> None:
     assert list(store.agent_keys.rows) == ["a", "c"]
 
 
-def test_its_keys_are_not_in_what_it_prints() -> None:
+def test_the_repr_of_the_agent_ca_has_no_keys() -> None:
     assert "secret key" not in repr(AgentTlsSet(VALUE, cas_index=0))

@@ -27,7 +27,7 @@ def filled(last: int, *, without: tuple[int, ...] = ()) -> Fsm:
     return fsm
 
 
-def test_a_checksum_is_there_once_a_later_entry_is_applied() -> None:
+def test_a_checksum_is_available_once_a_later_entry_is_applied() -> None:
     assert filled(10).audit.findings == []
     (one,) = filled(11).audit.findings
     assert isinstance(one, Checksum)
@@ -36,7 +36,7 @@ def test_a_checksum_is_there_once_a_later_entry_is_applied() -> None:
     assert [found.last_index for found in filled(35).audit.findings] == [10, 20, 30]
 
 
-def test_a_server_that_was_restored_in_the_middle_judges_from_the_next_stretch_on() -> None:
+def test_a_restored_server_compares_checksums_from_the_next_interval() -> None:
     whole = filled(35)
     for restored_at, judged in ((15, [30]), (20, [30]), (10, [20, 30])):
         late = Fsm(Store())
@@ -46,7 +46,7 @@ def test_a_server_that_was_restored_in_the_middle_judges_from_the_next_stretch_o
         assert late.audit.findings == [found for found in whole.audit.findings if found.last_index in judged]
 
 
-def test_an_answer_that_differs_shows() -> None:
+def test_a_differing_result_changes_the_checksum() -> None:
     fsm = filled(5)
     fsm.store.kv.rows["k2"] = fsm.store.kv.rows["k1"]  # not by the log, and now another compare-and-set would succeed
     fsm.apply(6, COMMAND_CODEC.encode(KvSet("k2", cas_index=fsm.store.kv.rows["k1"].modify_index)))
@@ -58,7 +58,7 @@ def test_an_answer_that_differs_shows() -> None:
     assert fsm.audit.findings != other.audit.findings
 
 
-def test_whoever_differs_from_a_majority_is_wrong() -> None:
+def test_a_server_that_differs_from_the_majority_is_wrong() -> None:
     fsm = filled(11)
     (own,) = fsm.audit.findings
     fsm.audit.findings.clear()

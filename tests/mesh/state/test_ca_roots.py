@@ -24,7 +24,7 @@ def test_ca_roots_are_set_by_compare_and_set_and_read_without_keys(log):
     assert log.store.roots.changed_at == 3
 
 
-def test_ca_roots_that_are_not_valid_are_refused(log):
+def test_ca_roots_that_are_not_valid_are_rejected(log):
     log.apply(CaRootsSet("cluster", (root("a"),), 0))
     assert "exactly one active" in log.rejection(CaRootsSet("cluster", (), 1))
     assert "exactly one active" in log.rejection(CaRootsSet("cluster", (root("a"), root("b")), 1))

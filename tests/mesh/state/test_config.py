@@ -24,7 +24,7 @@ def test_the_list_of_a_kind_follows_writes_and_deletions():
     assert names(table) == ["a", "c"]
 
 
-def test_a_refused_write_of_several_leaves_the_lists_as_they_were():
+def test_a_rejected_write_of_several_leaves_the_lists_as_they_were():
     table = ConfigTable()
     table.put(ConfigEntry(KIND, "a"), None, 1, set())
     permissive = ConfigEntry(OTHER, "a", {"MutualTLSMode": "permissive"})

@@ -81,11 +81,11 @@ def test_config_entries_are_stored_by_kind_and_name(log):
         (ConfigEntry("service-intentions", "a*", {"Sources": [{"Name": "x", "Action": "deny"}]}), "partial values"),
     ],
 )
-def test_config_entries_that_are_not_valid_are_refused(log, entry, reason):
+def test_config_entries_that_are_not_valid_are_rejected(log, entry, reason):
     assert reason in log.rejection(ConfigEntrySet(entry))
 
 
-def test_permissive_mtls_is_taken_only_where_the_mesh_entry_allows_it(log):
+def test_permissive_mtls_is_accepted_only_if_the_mesh_entry_allows_it(log):
     permissive = ConfigEntry("service-defaults", "web", {"MutualTLSMode": "permissive"})
     assert "AllowEnablingPermissiveMutualTLS" in log.rejection(ConfigEntrySet(permissive))
     mesh = ConfigEntry("mesh", "mesh", {"AllowEnablingPermissiveMutualTLS": True})

@@ -18,7 +18,7 @@ def apply(fsm, command):
     return fsm.apply(fsm.applied_index + 1, COMMAND_CODEC.encode(command))
 
 
-def test_only_nodes_of_the_catalog_have_one_and_a_snapshot_keeps_them():
+def test_only_catalog_nodes_have_coordinates_and_a_snapshot_keeps_them():
     fsm = Fsm(Store())
     for name in ("a", "B"):
         apply(fsm, Register(Node(name, "10.0.0.1", f"id-{name}")))
@@ -37,7 +37,7 @@ def test_only_nodes_of_the_catalog_have_one_and_a_snapshot_keeps_them():
     assert fsm.state_hash() == restored.state_hash()
 
 
-def test_one_that_is_not_valid_is_refused_with_all_beside_it():
+def test_an_invalid_coordinate_rejects_its_whole_batch():
     fsm = Fsm(Store())
     apply(fsm, Register(Node("a", "10.0.0.1", "id-a")))
     broken = NodeCoordinate("a", Coordinate((float("nan"),) * 8))

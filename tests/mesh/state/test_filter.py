@@ -79,7 +79,7 @@ VALUE = {
         ('ID == "web\\x2d1"', True),
     ],
 )
-def test_expressions(expression, expected):
+def test_filter_expressions_are_evaluated(expression, expected):
     if expected is None:
         with pytest.raises(InvalidRequest):
             Filter(expression).matches(VALUE)
@@ -123,7 +123,7 @@ def test_expressions(expression, expected):
         "ID == `" + "x" * EXPRESSION_CHARS_MAX + "`",
     ],
 )
-def test_expressions_that_are_not_valid_say_so(expression):
+def test_invalid_expressions_give_an_error(expression):
     with pytest.raises(InvalidRequest, match="Failed to create boolean expression evaluator: "):
         Filter(expression)
 
@@ -141,7 +141,7 @@ def test_expressions_that_are_not_valid_say_so(expression):
         "Meta == x",
     ],
 )
-def test_operators_that_the_type_does_not_have_say_so(expression):
+def test_an_operator_that_the_type_lacks_gives_an_error(expression):
     with pytest.raises(InvalidRequest, match="Failed to create boolean expression evaluator: "):
         Filter(expression).matches(VALUE)
 
@@ -149,7 +149,7 @@ def test_operators_that_the_type_does_not_have_say_so(expression):
 FIELDS = dict.fromkeys(VALUE)
 
 
-def test_selectors_of_unknown_fields_are_refused_where_the_fields_are_known():
+def test_selectors_of_unknown_fields_are_rejected_where_the_fields_are_known():
     for expression in ("Bogus == x", "x in Bogus", "Bogus.ID is empty", "ID == x or Bogus == x"):
         with pytest.raises(InvalidRequest, match=r'Selector "Bogus[.ID]*" is not valid'):
             Filter(expression, fields=FIELDS)
@@ -162,7 +162,7 @@ def test_selectors_of_unknown_fields_are_refused_where_the_fields_are_known():
 
 @settings(max_examples=150, deadline=None)
 @given(st.text(alphabet='IDxot nand()=!"`.[]in 7es', max_size=40) | st.text(max_size=20))
-def test_any_text_parses_or_is_refused(text):
+def test_any_text_parses_or_is_rejected(text):
     with suppress(InvalidRequest):
         assert Filter(text).matches(VALUE) in (True, False)
 
@@ -186,18 +186,18 @@ def test_patterns_match_anywhere_in_re2_s_syntax(text, subject, expected):
 
 
 @pytest.mark.parametrize("text", ["(", "a**", "(?=a)", r"(a)\1", "((a{100}){100}){100}", "a" * 2000, "\ud800"])
-def test_patterns_that_re2_lacks_or_that_are_too_large_are_refused(text):
+def test_patterns_that_re2_lacks_or_that_are_too_large_are_rejected(text):
     with pytest.raises(InvalidRequest, match="error parsing regexp"):
         Pattern(text)
 
 
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet="ab()[]{}?*+|^$\\.-,:<>P=!ix12QE\n", max_size=14))
-def test_any_pattern_compiles_or_is_refused(text):
+def test_any_pattern_compiles_or_is_rejected(text):
     with suppress(InvalidRequest):
         Pattern(text).search("ab12")
 
 
 @pytest.mark.parametrize("text", ["(a+)+$", "^(a|a)*$", "(a*)*b", "(.*)*x", "(a?){30}a{30}$"])
-def test_patterns_that_make_a_backtracking_engine_explode_end(text):
+def test_patterns_with_catastrophic_backtracking_terminate(text):
     assert Pattern(text).search("a" * 50_000 + "!") is False

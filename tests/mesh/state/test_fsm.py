@@ -181,7 +181,7 @@ wild_commands = st.one_of(
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(wild_commands, max_size=8))
-def test_whatever_decodes_is_applied_or_rejected_and_snapshots(history):
+def test_any_decodable_entry_is_applied_or_rejected_and_can_be_snapshotted(history):
     fsm = Fsm(Store())
     for index, command in enumerate(history, start=1):
         result = fsm.apply(index, COMMAND_CODEC.encode(command))
@@ -221,7 +221,7 @@ def test_changes_are_collected_until_taken():
     assert fsm.take_changes() == ()
 
 
-def test_snapshot_is_of_the_moment_it_was_taken_though_the_state_changes_while_it_streams():
+def test_a_snapshot_is_consistent_although_the_state_changes_while_it_streams():
     fsm = filled()
     expected = fsm.state_hash()
     stream = iter(fsm.snapshot()())
@@ -237,7 +237,7 @@ def test_snapshot_is_of_the_moment_it_was_taken_though_the_state_changes_while_i
     assert other.applied_index == 7
 
 
-def test_restore_replaces_the_state_behind_the_same_store_and_wakes_everyone():
+def test_a_restore_replaces_the_state_in_place_and_wakes_all_watchers():
     fsm = Fsm(Store())
     store = fsm.store
     fsm.apply(1, COMMAND_CODEC.encode(KvSet("mine")))
@@ -298,7 +298,7 @@ def test_a_snapshot_from_before_there_were_sessions_still_loads():
     assert fsm.apply(7, COMMAND_CODEC.encode(KvLock("k", "s"))) == Applied(7)
 
 
-def test_a_snapshot_with_a_lock_that_nobody_holds_is_refused():
+def test_a_snapshot_with_an_orphaned_lock_is_rejected():
     store = Store()
     store.kv = KvTable.restored({"k": KvEntry("k", session="nobody")}, {}, {}, 1)
     with pytest.raises(ProtocolError, match="a session that holds a lock does not exist"):
@@ -312,7 +312,7 @@ def test_large_values_are_snapshotted_in_pieces():
     assert max(map(len, fsm.snapshot()())) < 700_000
 
 
-def test_defect_in_applying_is_answered_and_shortage_of_memory_stops_the_server(monkeypatch):
+def test_a_bug_in_apply_returns_an_error_and_a_memory_error_stops_the_server(monkeypatch):
     fsm = filled()
     faults: list[BaseException] = [KeyError("secret"), MemoryError()]
 
@@ -331,7 +331,7 @@ def done(result: object) -> object:
     return result.work()() if isinstance(result, SlowApply) else result
 
 
-def test_a_snapshot_of_newer_formats_is_refused_whole_by_whoever_might_lose_part_of_it():
+def test_a_snapshot_with_newer_formats_is_rejected_by_a_server_that_would_lose_data():
     newer, older = Fsm(Store()), Fsm(Store())
     newer.apply(1, COMMAND_CODEC.encode(FormatsBegin(LEVEL)))
     saved = zlib.compress(b"".join(newer.snapshot()()))
@@ -348,6 +348,6 @@ def test_a_snapshot_of_newer_formats_is_refused_whole_by_whoever_might_lose_part
     assert older.store.formats == LEVEL
 
 
-def test_a_server_that_knows_less_than_the_log_holds_stops():
+def test_a_server_stops_if_the_log_has_formats_that_it_lacks():
     with pytest.raises(StorageFailed, match="run the newer version"):
         Fsm(Store()).apply(1, COMMAND_CODEC.encode(FormatsBegin(LEVEL + 1)))

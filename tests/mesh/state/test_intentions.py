@@ -34,7 +34,7 @@ def test_sources_of_one_precedence_stay_in_their_order_once_all_servers_keep_it(
     assert [source["Name"] for source in entry.body["Sources"]] == ["a", "b", "0", "*"]
 
 
-def test_a_token_that_an_entry_asks_for_stays_with_all_of_its_rules(log):
+def test_an_entrys_jwt_requirement_stays_with_all_its_rules(log):
     token = {"Providers": [{"Name": "okta"}]}
     entry = ConfigEntry("service-intentions", "web", {"JWT": token, "Sources": [{"Name": "a", "Action": "allow"}]})
     assert log.rejection(ConfigEntrySet(entry)) == "JWT is not supported in service-intentions"  # as older servers do
@@ -71,11 +71,11 @@ def test_a_token_that_an_entry_asks_for_stays_with_all_of_its_rules(log):
         ({"Name": 7, "Action": "allow"}, "must be strings"),
     ],
 )
-def test_intention_sources_that_are_not_valid_are_refused(log, source, reason):
+def test_intention_sources_that_are_not_valid_are_rejected(log, source, reason):
     assert reason in log.rejection(ConfigEntrySet(ConfigEntry("service-intentions", "api", {"Sources": [source]})))
 
 
-def test_permissions_need_a_named_destination_and_duplicate_sources_are_refused(log):
+def test_permissions_need_a_named_destination_and_duplicate_sources_are_rejected(log):
     permissions = {"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}
     entry = ConfigEntry("service-intentions", "*", {"Sources": [permissions]})
     assert "wildcarded destinations" in log.rejection(ConfigEntrySet(entry))
@@ -133,7 +133,7 @@ def test_rule_rewritten_by_its_pair_keeps_its_id(log):
     assert (rule.action, rule.intention_id) == ("deny", "abc")
 
 
-def test_last_rule_of_a_destination_takes_its_config_entry_along(log):
+def test_deleting_a_destinations_last_rule_deletes_its_config_entry(log):
     log.apply(IntentionUpsert(Intention("web", "api")))
     log.apply(IntentionDelete("web", "api"))
     assert run(log.store, GetConfigEntry("service-intentions", "api")).value is None
@@ -141,7 +141,7 @@ def test_last_rule_of_a_destination_takes_its_config_entry_along(log):
     assert log.index_of(GetIntention("web", "api")) == 2
 
 
-def test_match_finds_the_rules_that_bear_on_a_service(log):
+def test_match_finds_the_rules_that_apply_to_a_service(log):
     for source, destination in (("web", "api"), ("*", "api"), ("web", "*"), ("*", "*"), ("api", "web"), ("x", "y")):
         log.apply(IntentionUpsert(Intention(source, destination)))
     to_api = run(log.store, MatchIntentions("destination", "api")).value

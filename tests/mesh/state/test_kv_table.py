@@ -15,7 +15,7 @@ def test_kv_rewrite_with_the_same_value_keeps_the_modify_index(log):
     assert log.index_of(GetKv("a")) == 3
 
 
-def test_kv_compare_and_set(log):
+def test_kv_compare_and_set_needs_the_current_index(log):
     assert log.apply(KvSet("a", b"1", cas_index=9)) == Applied(1, ok=False)
     assert log.apply(KvSet("a", b"1", cas_index=0)) == Applied(2)
     assert log.apply(KvSet("a", b"2", cas_index=0)) == Applied(3, ok=False)
@@ -25,7 +25,7 @@ def test_kv_compare_and_set(log):
     assert log.apply(KvDelete("a", cas_index=4)) == Applied(7)
 
 
-def test_kv_keys_are_exact_and_prefixes_end_where_they_end(log):
+def test_kv_keys_and_prefixes_match_exactly(log):
     for key in ("a", "A", "a/", "ab", "a/b/c", "a/b/d", "a/\U0010ffff"):
         log.apply(KvSet(key))
     assert [row.key for row in run(log.store, ListKv("a/")).value] == ["a/", "a/b/c", "a/b/d", "a/\U0010ffff"]
@@ -45,7 +45,7 @@ def test_kv_prefix_index_does_not_go_back_when_a_key_under_it_goes(log):
     assert log.index_of(GetKv("a/b/y")) == 4
 
 
-def test_a_read_of_a_prefix_without_keys_hears_of_a_write_beside_it(log):
+def test_a_read_of_an_empty_prefix_wakes_on_any_write(log):
     for key in ("config/application/data", "config/shop/data"):
         log.apply(KvSet(key, b"1"))
     for query in (ListKv("config/shop,default/"), ListKvKeys("config/shop,default/")):
@@ -55,5 +55,5 @@ def test_a_read_of_a_prefix_without_keys_hears_of_a_write_beside_it(log):
     assert run(log.store, GetKv("config/shop,default/")).watch_keys == (kv_key("config/shop,default/"),)
 
 
-def test_kv_refuses_an_empty_key(log):
+def test_kv_rejects_an_empty_key(log):
     assert log.rejection(KvSet("")) == "Missing key name"

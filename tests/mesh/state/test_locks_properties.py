@@ -308,13 +308,13 @@ QUERIES = (
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories)
-def test_a_changed_answer_has_the_index_of_the_change_and_wakes_its_watchers(history: list[Command]) -> None:
+def test_a_changed_result_has_the_index_of_the_change_and_wakes_its_watchers(history: list[Command]) -> None:
     assert_changes_are_told(history, QUERIES)
 
 
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories, st.integers(0, 25))
-def test_servers_that_took_the_log_or_a_snapshot_of_it_are_equal(history: list[Command], cut: int) -> None:
+def test_replaying_the_log_and_restoring_a_snapshot_give_equal_states(history: list[Command], cut: int) -> None:
     one, other = Fsm(Store()), Fsm(Store())
     for index, command in enumerate(history, start=1):
         data = COMMAND_CODEC.encode(command)
@@ -327,7 +327,7 @@ def test_servers_that_took_the_log_or_a_snapshot_of_it_are_equal(history: list[C
 
 @settings(max_examples=30, deadline=None)
 @given(histories, st.lists(operations.filter(is_read), max_size=5).map(tuple))
-def test_a_transaction_that_only_reads_finds_what_one_in_the_log_does(
+def test_a_read_only_transaction_gives_the_same_result_as_through_the_log(
     history: list[Command], reads: tuple[Operation, ...]
 ) -> None:
     fsm = Fsm(Store())

@@ -46,12 +46,12 @@ def server() -> Server:
     return server
 
 
-def test_what_was_there_at_the_first_look_is_no_news(server):
+def test_the_initial_state_produces_no_events(server):
     assert server.told == ()
     assert server.observer.journal(1, server.now).since == {"api": ServiceSince("passing", 0.0)}
 
 
-def test_a_check_that_fails_is_told_with_its_reason_and_a_service_since_when(server):
+def test_a_failing_check_reports_its_reason_and_a_service_its_failure_time(server):
     assert server.apply(instance("Host-1", "critical", "refused\nat port 80")) == [
         ("check", "api-1 on Host-1", "check 'http' turned critical: refused")
     ]
@@ -62,7 +62,7 @@ def test_a_check_that_fails_is_told_with_its_reason_and_a_service_since_when(ser
     assert server.observer.journal(1, server.now).since == {"api": ServiceSince("passing", server.now)}
 
 
-def test_instances_and_nodes_come_and_go(server):
+def test_added_and_removed_instances_and_nodes_are_reported(server):
     assert server.apply(instance("Host-2", "passing")) == [
         ("node", "Host-2", "joined"),
         ("instance", "api-1 on Host-2", "registered"),
@@ -73,7 +73,7 @@ def test_instances_and_nodes_come_and_go(server):
     ]
 
 
-def test_rules_and_entries_are_told_by_what_became_of_them(server):
+def test_changes_of_intentions_and_entries_are_reported(server):
     assert server.apply(IntentionUpsert(Intention("web", "api", "deny"))) == [
         ("intention", "web → api", "created: deny")
     ]
@@ -85,7 +85,7 @@ def test_rules_and_entries_are_told_by_what_became_of_them(server):
     assert server.apply(ConfigEntrySet(entry)) == [("entry", "service-defaults api", "created")]
 
 
-def test_memory_has_an_end(server):
+def test_the_history_is_bounded(server):
     for number in range(CHANGES_MAX + 5):
         server.observer.note(Change(server.now, "leader", f"s{number}", "leads"))
     assert (len(server.told), server.told[0].subject) == (CHANGES_MAX, "s5")
@@ -93,7 +93,7 @@ def test_memory_has_an_end(server):
     assert server.told == ()
 
 
-def test_a_server_that_was_away_knows_what_the_leader_saw(server):
+def test_a_server_that_was_down_gets_the_leaders_history(server):
     server.apply(instance("Host-1", "critical"))
     returned = Observer()
     returned.adopt(server.observer.journal(server.index, server.now))
@@ -101,7 +101,7 @@ def test_a_server_that_was_away_knows_what_the_leader_saw(server):
     assert returned.journal(server.index, server.now) == server.observer.journal(server.index, server.now)
 
 
-def test_a_state_that_was_restored_differs_only_in_what_differs(server):
+def test_a_restore_reports_only_real_differences(server):
     server.apply(IntentionUpsert(Intention("web", "api", "deny")))
     other = Server()
     other.apply(instance("Host-1", "passing"))
@@ -110,7 +110,7 @@ def test_a_state_that_was_restored_differs_only_in_what_differs(server):
     assert server.apply() == [("intention", "web → api", "deleted")]
 
 
-def test_a_look_reads_only_the_nodes_that_changed(server):
+def test_a_scan_reads_only_the_nodes_that_changed(server):
     server.apply(*(instance(f"other-{number}", "passing") for number in range(20)))
     catalog, read = server.store.catalog, []
     checks_on = catalog.checks_on
@@ -122,7 +122,7 @@ def test_a_look_reads_only_the_nodes_that_changed(server):
     assert read == ["other-7"]
 
 
-def test_changes_during_the_preparation_are_no_news_and_later_ones_are():
+def test_changes_during_the_preparation_produce_no_events_and_later_ones_do():
     server = Server()
     for index, node in enumerate("abc", 1):
         server.store.apply(index, instance(node, "passing"), set())

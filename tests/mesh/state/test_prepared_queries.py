@@ -57,7 +57,7 @@ def resolved(fsm: Fsm, name: str) -> str:
     return "" if found is None else found.service.service
 
 
-def test_a_name_means_an_id_then_a_name_then_the_longest_template():
+def test_a_query_resolves_by_id_then_name_then_the_longest_template():
     fsm = state(
         query(UUID, "geo", "by-name"),
         query("t0", "", "any-${name.full}", template=PREFIX),
@@ -80,7 +80,7 @@ def test_a_name_means_an_id_then_a_name_then_the_longest_template():
     assert resolved(fsm, "geo-x") != ""
 
 
-def test_templates_fill_in_every_text_of_the_service():
+def test_templates_interpolate_every_string_of_the_service():
     wanted = ServiceQuery(
         "${match(2)}",
         tags=("${match(1)}", "${match(9)}", "$${x}"),
@@ -121,7 +121,7 @@ def test_templates_fill_in_every_text_of_the_service():
         ),
     ],
 )
-def test_what_is_refused_changes_nothing(command, reason):
+def test_a_rejected_query_changes_nothing(command, reason):
     fsm = state(query(UUID, "taken"))
     before = fsm.state_hash()
     assert reason in apply(fsm, command)
@@ -159,7 +159,7 @@ READS = (ListPreparedQueries(), GetPreparedQuery("a"), *(ResolvePreparedQuery(na
 
 
 @given(st.lists(commands, max_size=12))
-def test_changes_are_told_and_survive_a_snapshot(history):
+def test_changes_wake_watchers_and_survive_a_snapshot(history):
     assert_changes_are_told(history, READS)
     fsm = state(*history)
     again = snapshot.restored(fsm.snapshot()())
@@ -206,7 +206,7 @@ def test_instances_are_chosen_by_health_tags_and_metadata():
     assert len(found(fsm, ServiceQuery("web"), limit=2)) == 2
 
 
-def test_the_node_that_is_asked_for_comes_first_and_the_others_in_any_order():
+def test_the_requested_node_comes_first_and_the_others_in_any_order():
     fsm = state(*(instance(number) for number in range(1, 9)))
     assert len({tuple(found(fsm, ServiceQuery("web"), seed=seed)) for seed in range(9)}) > 7
     for near, first in (("N3", "n3"), ("_agent", "n7"), ("_ip", "n5")):
@@ -214,7 +214,7 @@ def test_the_node_that_is_asked_for_comes_first_and_the_others_in_any_order():
         assert {found(fsm, ServiceQuery("web", near="n1"), seed=seed, near=near)[0] for seed in range(9)} == {first}
 
 
-def test_the_nearest_come_first_and_those_at_unknown_places_last():
+def test_the_nearest_instances_come_first_and_those_without_coordinates_last():
     fsm = state(*(instance(number) for number in range(1, 9)))
     places = {1: 0.1, 4: 0.2, 2: 0.3, 6: 0.4}
     coordinates = [NodeCoordinate(f"n{node}", Coordinate((at, *[0.0] * 7))) for node, at in places.items()]
@@ -236,7 +236,7 @@ def test_the_nearest_come_first_and_those_at_unknown_places_last():
         (Failover(targets=(FailoverTarget(datacenter="nowhere"), FailoverTarget(datacenter="far"))), "far", 2),
     ],
 )
-def test_where_no_instance_is_left_other_datacenters_are_asked_in_turn(failover, datacenter, failovers):
+def test_without_local_instances_other_datacenters_are_queried_in_order(failover, datacenter, failovers):
     wanted = ServiceQuery("web", failover, only_passing=True)
     here = state(instance(1, "warning"), PreparedQuerySet(PreparedQuery("id", wanted, "name")))
     far = state(instance(2), instance(3), instance(4, "critical"))

@@ -33,7 +33,7 @@ def test_index_of_an_empty_state_is_never_zero(log):
         assert log.index_of(query) == 1
 
 
-def test_identical_registration_moves_no_index(log):
+def test_an_identical_registration_changes_no_index(log):
     command = Register(NODE, WEB, (Check("n1", "c", "c", service_id="web-1", status="passing"),))
     log.apply(command)
     before = log.fsm.state_hash()
@@ -49,7 +49,7 @@ def test_registration_keeps_the_create_index(log):
     assert (row.service.port, row.service.create_index, row.service.modify_index) == (8080, 1, 2)
 
 
-def test_change_of_one_service_leaves_the_index_of_another(log):
+def test_a_change_of_one_service_keeps_the_index_of_another(log):
     log.apply(Register(NODE, WEB))
     log.apply(Register(NODE, API))
     assert log.index_of(ListServiceHealth("web")) == 1
@@ -57,7 +57,7 @@ def test_change_of_one_service_leaves_the_index_of_another(log):
     assert log.index_of(ListServices()) == 2
 
 
-def test_vanished_service_has_the_index_of_the_last_extinction(log):
+def test_a_removed_service_has_the_index_of_the_last_service_removal(log):
     log.apply(Register(NODE, WEB))
     log.apply(Register(NODE, API))
     log.apply(Deregister("n1", service_id="web-1"))
@@ -67,7 +67,7 @@ def test_vanished_service_has_the_index_of_the_last_extinction(log):
     assert log.index_of(ListServiceHealth("api")) == 4
 
 
-def test_losing_one_of_two_instances_is_no_extinction(log):
+def test_losing_one_of_two_instances_does_not_remove_the_service(log):
     log.apply(Register(NODE, WEB))
     log.apply(Register(NODE, Service("web", "web-2")))
     log.apply(Deregister("n1", service_id="web-2"))
@@ -75,7 +75,7 @@ def test_losing_one_of_two_instances_is_no_extinction(log):
     assert log.index_of(ListServiceHealth("web")) == 3
 
 
-def test_node_check_moves_the_index_of_every_service_on_the_node(log):
+def test_a_node_check_raises_the_index_of_every_service_on_the_node(log):
     log.apply(Register(NODE, WEB))
     log.apply(Register(Node("n2", "10.0.0.2"), API))
     log.apply(Register(NODE, None, (Check("n1", "serfHealth", "s", status="critical"),), skip_node_update=True))
@@ -125,7 +125,7 @@ def test_registration_that_is_not_valid_changes_nothing(log):
 
 
 @pytest.mark.parametrize("strange", ["a\x1b[2J", "a\nb", "a\x00", "\x9b2J", "\x7f"])
-def test_control_characters_in_names_and_addresses_are_refused(log, strange):
+def test_control_characters_in_names_and_addresses_are_rejected(log, strange):
     for command in (
         Register(Node(strange, "10.0.0.1")),
         Register(Node("n1", strange)),
@@ -165,7 +165,7 @@ def test_deregistering_a_node_takes_its_services_and_checks(log):
     assert log.index_of(GetNodeServices("n1")) == 2
 
 
-def test_deregistering_what_is_not_there_succeeds_and_moves_nothing(log):
+def test_deregistering_a_missing_object_succeeds_and_moves_no_index(log):
     log.apply(Register(NODE))
     before = log.fsm.state_hash()
     for command in (Deregister("n9"), Deregister("n1", service_id="x"), Deregister("n1", check_id="x")):

@@ -226,7 +226,7 @@ def test_keys_exports_and_certificate_orders_stay_in_their_datacenter():
     assert not secondary.bodies()
 
 
-def test_the_primarys_owner_has_no_say_in_a_secondary_whose_own_owner_may_override():
+def test_the_primarys_owner_does_not_bind_a_secondary_whose_own_owner_may_override():
     owned = (defaults(**{OWNER_KEY: "east"}), sources("db", {OWNER_KEY: "east"}, web="deny"))
     _, secondary = federation(EntriesApply(owned, owner="east"))
     assert secondary.store.config.get("service-defaults", "api").meta == {}

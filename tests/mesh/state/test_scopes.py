@@ -82,7 +82,7 @@ def test_a_server_restored_from_a_snapshot_has_the_same_scopes_and_indexes():
         ConfigEntry(RESOURCE, "a/b/c", stored("AuthorizationPolicy", selector(app="web")).body | {"future": True}),
     ],
 )
-def test_a_resource_of_unknown_kind_or_shape_is_mesh_wide(entry):
+def test_a_resource_of_unknown_kind_or_schema_is_mesh_wide(entry):
     assert scopes_of(entry) == {MESH_WIDE}
 
 

@@ -37,7 +37,7 @@ def session(session_id: str, name: str = "health", checks: tuple[str, ...] = ("a
     return SessionCreate(Session(session_id, "outside", name=name, node_checks=checks))
 
 
-def test_it_passes_from_the_sessions_beginning_to_its_end() -> None:
+def test_a_session_check_passes_while_its_session_exists() -> None:
     log = Log()
     log.apply(Register(NODE, None, (ALIVE,)))
     assert log.check().status == "critical"
@@ -55,7 +55,7 @@ def test_sessions_of_other_names_and_other_critical_checks_stay_apart() -> None:
     assert log.check().status == "critical"
 
 
-def test_a_session_ends_with_the_one_that_its_check_follows() -> None:
+def test_a_session_ends_with_the_session_that_its_check_follows() -> None:
     log = Log()
     log.apply(Register(NODE, None, (ALIVE,)))
     log.apply(session("s1", checks=()))
@@ -64,7 +64,7 @@ def test_a_session_ends_with_the_one_that_its_check_follows() -> None:
     assert not log.fsm.store.sessions.rows
 
 
-def test_a_transaction_sees_that_too() -> None:
+def test_a_transaction_sees_session_checks_change() -> None:
     log = Log()
     log.apply(Register(NODE, None, (ALIVE,)))
     log.apply(session("s1", checks=()))

@@ -39,7 +39,7 @@ def test_a_session_ends_after_twice_its_ttl_unless_it_was_renewed():
     assert timers.next_deadline() == math.inf
 
 
-def test_a_session_renewed_before_it_was_counted_has_its_full_time():
+def test_a_session_renewed_before_its_timer_starts_has_its_full_ttl():
     store, timers = filled(SessionCreate(Session("a", "n1", ttl="10s"))), SessionTimers()
     assert timers.renew(store.sessions.rows["a"], 5.0)
     timers.follow(store, 6.0)

@@ -214,13 +214,13 @@ QUERIES = CATALOG_QUERIES + OTHER_QUERIES
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.one_of(catalog_histories, virtual_histories))
-def test_a_changed_catalog_answer_has_the_index_of_the_change_and_wakes_its_watchers(history: list[Command]) -> None:
+def test_a_changed_catalog_result_has_the_index_of_the_change_and_wakes_its_watchers(history: list[Command]) -> None:
     assert_changes_are_told(history, CATALOG_QUERIES)
 
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(other_histories)
-def test_a_changed_kv_or_policy_answer_has_the_index_of_the_change_and_wakes_its_watchers(
+def test_a_changed_kv_or_policy_result_has_the_index_of_the_change_and_wakes_its_watchers(
     history: list[Command],
 ) -> None:
     assert_changes_are_told(history, OTHER_QUERIES)
@@ -228,7 +228,7 @@ def test_a_changed_kv_or_policy_answer_has_the_index_of_the_change_and_wakes_its
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories, st.integers(0, 25), st.integers(1, 400))
-def test_servers_that_took_the_log_or_a_snapshot_of_it_are_equal(
+def test_replaying_the_log_and_restoring_a_snapshot_give_equal_states(
     history: list[Command], cut: int, chunk_bytes: int
 ) -> None:
     one, other = Fsm(Store()), Fsm(Store())
@@ -255,7 +255,7 @@ def without_indexes(value: object) -> object:
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories, st.sampled_from((3, 1000)))
-def test_a_restored_backup_says_the_same_and_counts_as_written_at_once(history: list[Command], at: int) -> None:
+def test_a_restored_backup_has_the_same_data_at_a_single_new_index(history: list[Command], at: int) -> None:
     """Also in a younger cluster, where its indexes would be of the future."""
     fsm = Fsm(Store())
     for index, command in enumerate(history, start=2):
@@ -269,7 +269,7 @@ def test_a_restored_backup_says_the_same_and_counts_as_written_at_once(history: 
 
 @settings(max_examples=40, deadline=None)
 @given(histories)
-def test_answers_survive_the_wire(history: list[Command]) -> None:
+def test_results_survive_the_wire(history: list[Command]) -> None:
     fsm = Fsm(Store())
     for index, command in enumerate(history, start=1):
         fsm.apply(index, COMMAND_CODEC.encode(command))
@@ -477,7 +477,7 @@ def test_catalog_agrees_with_a_naive_table(history: list[Register | Deregister])
             assert [(one.node.node.lower(), one.service) for one in found] == meshed
 
 
-def test_reaping_tombstones_lets_a_prefix_go_back_but_wakes_nobody() -> None:
+def test_reaping_tombstones_lowers_a_prefix_index_but_wakes_no_watcher() -> None:
     fsm = Fsm(Store())
     for index, command in enumerate((KvSet("a/kept"), KvSet("a/gone"), KvDelete("a/gone"), TombstonesReap(3)), start=1):
         fsm.take_changes()

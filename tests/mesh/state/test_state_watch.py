@@ -42,7 +42,7 @@ def test_prefix_watchers_are_woken_by_keys_below_them_only(watchers):
     assert watchers.notify(kv_key("c")) == [""]
 
 
-def test_restore_wakes_everyone(watchers):
+def test_a_restore_wakes_all_watchers(watchers):
     watchers.add("key", kv_key("a"))
     watchers.add("prefix", kv_prefix_key("b"))
     assert watchers.notify(EVERYTHING) == ["key", "prefix"]
@@ -70,14 +70,14 @@ def test_watcher_closed_by_an_earlier_wake_is_not_woken(watchers):
     assert watchers.woken == []
 
 
-def test_watchers_are_limited_and_a_leaver_makes_room():
+def test_watchers_are_limited_and_closing_one_makes_room():
     registry = WatchRegistry(watchers_max=1)
     with registry.register([NODES], lambda: None), pytest.raises(LimitExceeded, match="retry later"):
         registry.register([NODES], lambda: None)
     registry.register([NODES], lambda: None)
 
 
-def test_waking_costs_what_it_wakes_not_what_waits():
+def test_the_cost_of_a_wake_up_depends_only_on_the_woken_watchers():
     registry = WatchRegistry()
     for number in range(20_000):
         registry.register([kv_prefix_key(f"service/{number:05}/")], lambda: None)

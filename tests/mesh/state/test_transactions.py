@@ -145,7 +145,7 @@ def test_every_failure_of_the_catalog_has_consuls_text():
     ]
 
 
-def test_only_reads_of_keys_answer_their_values():
+def test_only_reads_return_the_values_of_keys():
     rows = (
         with_locks()
         .transact(
@@ -169,7 +169,7 @@ def test_only_reads_of_keys_answer_their_values():
     ]
 
 
-def test_operations_see_those_before_them():
+def test_operations_see_the_effects_of_earlier_ones():
     state = State()
     node, check = Node("n1", "::1", node_id="u1"), Check("n1", "up", "up", status="critical", service_id="web-1")
     rows = state.transact(
@@ -208,7 +208,7 @@ def test_a_check_that_turns_critical_frees_locks_before_the_next_operation():
     assert state.fsm.store.kv.rows["k"].lock_index == 2
 
 
-def test_a_service_that_is_written_as_it_stands_keeps_its_index_with_virtual_ips_too():
+def test_rewriting_an_unchanged_service_keeps_its_index_with_virtual_ips_too():
     native = Service("web", "web-1", connect_native=True)
     state = State(VirtualIpsBegin(), Register(Node("n1", "::1"), native))
     rows = state.transact(
@@ -231,7 +231,7 @@ def test_a_restored_backup_keeps_locks_and_lock_delays():
     assert not state.transact(unlock, lock).errors
 
 
-def test_too_many_operations_are_refused():
+def test_too_many_operations_are_rejected():
     state = State(KvSet("k"))
     assert state.apply(Transaction((KvOperation("get", "k"),) * 129)) == Rejected(
         2, "Transaction contains too many operations (129 > 128)"
@@ -249,7 +249,7 @@ def test_too_many_operations_are_refused():
         (Session("new", "n1", ttl="25h"), "Session TTL '25h' is outside 0 to 24h"),
     ],
 )
-def test_a_session_needs_something_to_live_on(session, reason):
+def test_a_session_needs_a_valid_node_or_checks(session, reason):
     state = with_locks()
     state.apply(Register(Node("n1", "::1"), None, (Check("n1", "down", "down", status="critical"),)))
     assert state.apply(SessionCreate(session)) == Rejected(9, reason)

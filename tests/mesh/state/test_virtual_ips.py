@@ -50,7 +50,7 @@ def test_services_that_speak_mtls_get_addresses_in_order_and_the_others_none():
     assert log.addresses() == {"web": "240.0.0.1", "api": "240.0.0.2", "native": "240.0.0.3"}
 
 
-def test_an_address_is_among_the_tagged_ones_of_each_instance():
+def test_the_virtual_ip_is_a_tagged_address_of_each_instance():
     log = Log(VirtualIpsBegin(), proxy("web", tagged_addresses={"wan": ServiceAddress("1.2.3.4", 5)}), proxy("web", 2))
     first, second = (row.service for row in run(log.fsm.store, ListServiceHealth("web", connect=True)).value)
     virtual = {VIRTUAL_TAG: ServiceAddress("240.0.0.1", 20000)}
@@ -58,7 +58,7 @@ def test_an_address_is_among_the_tagged_ones_of_each_instance():
     assert second.tagged_addresses == virtual
 
 
-def test_a_service_that_comes_back_has_its_address_again_and_nobody_had_it_meanwhile():
+def test_a_returning_service_gets_its_reserved_address_back():
     log = Log(VirtualIpsBegin(), proxy("web"), Deregister("n1", "web-1"))
     assert log.addresses() == {}
     log.apply(proxy("api"))
@@ -66,7 +66,7 @@ def test_a_service_that_comes_back_has_its_address_again_and_nobody_had_it_meanw
     assert log.addresses() == {"api": "240.0.0.2", "web": "240.0.0.1"}
 
 
-def test_a_service_is_there_while_entries_lead_its_calls_to_others():
+def test_a_service_keeps_its_address_while_entries_redirect_its_calls():
     redirect = ConfigEntry("service-resolver", "Old", {"Redirect": {"Service": "new"}})
     log = Log(ConfigEntrySet(redirect), ConfigEntrySet(ConfigEntry("service-defaults", "x")), VirtualIpsBegin())
     assert log.addresses() == {"Old": "240.0.0.1"}
@@ -82,7 +82,7 @@ def test_a_service_is_there_while_entries_lead_its_calls_to_others():
     assert log.addresses() == {}
 
 
-def test_of_services_that_are_gone_the_longest_gone_are_forgotten(monkeypatch):
+def test_the_longest_removed_services_are_forgotten_first(monkeypatch):
     monkeypatch.setattr(virtual_ips, "DEPARTED_MAX", 1)
     log = Log(VirtualIpsBegin(), proxy("a"), proxy("b"), Deregister("n1", "b-1"), Deregister("n1", "a-1"))
     log.apply(proxy("a"))
@@ -90,7 +90,7 @@ def test_of_services_that_are_gone_the_longest_gone_are_forgotten(monkeypatch):
     assert log.addresses() == {"a": "240.0.0.1", "b": "240.0.0.3"}
 
 
-def test_when_the_network_is_used_up_the_longest_gone_gives_its_address_and_then_there_is_none():
+def test_a_full_network_reuses_the_oldest_released_address_until_none_is_left():
     log = Log(VirtualIpsBegin("10.0.0.0/30"), proxy("a"), proxy("b"), Deregister("n1", "a-1"))
     log.apply(proxy("c"))
     log.apply(proxy("d"))
@@ -102,7 +102,7 @@ def test_when_the_network_is_used_up_the_longest_gone_gives_its_address_and_then
     assert log.addresses() == {"c": "10.0.0.1", "d": "10.0.0.2"}
 
 
-def test_another_network_renews_every_address_and_none_changes_nothing():
+def test_a_new_network_reassigns_every_address_and_an_unset_one_changes_nothing():
     log = Log(VirtualIpsBegin(), proxy("web"), proxy("api"), Deregister("n1", "api-1"))
     log.apply(VirtualIpsBegin())
     assert log.addresses() == {"web": "240.0.0.1"}
@@ -116,7 +116,7 @@ def test_another_network_renews_every_address_and_none_changes_nothing():
     assert log.fsm.state_hash() == before
 
 
-def test_servers_restored_at_different_moments_before_the_beginning_agree():
+def test_servers_restored_at_different_indexes_assign_the_same_addresses():
     history = [proxy("web"), Deregister("n1", "web-1"), proxy("api"), proxy("web")]
     whole = Log(*history)
     restored = Log()
@@ -131,7 +131,7 @@ def test_servers_restored_at_different_moments_before_the_beginning_agree():
     assert whole.fsm.state_hash() == restored.fsm.state_hash()
 
 
-def test_a_snapshot_from_before_there_were_any_is_read():
+def test_a_snapshot_from_before_virtual_ips_loads():
     class Header(msgspec.Struct, tag=True):
         nodes: int
         services: int

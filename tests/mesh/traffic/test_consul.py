@@ -26,7 +26,7 @@ def test_a_service_without_entries_is_its_own_target():
     assert chain.target.instances == (Instances("api"),)
 
 
-def test_service_traffic_without_rules_edits_headers_on_the_routes_that_there_are():
+def test_service_traffic_without_rules_edits_headers_on_the_existing_routes():
     edits = {"add": [["x-via", "mesh"]]}
     traffic = ("service-traffic", "api", {"Traffic": {"routes": {"request_headers": edits}}})
     router = ("service-router", "api", {"Routes": [{"Match": {"HTTP": {"PathExact": "/a"}}}]})
@@ -43,7 +43,7 @@ def test_protocol_comes_from_the_service_then_from_all_proxies():
     assert compile_chain("api", {**globally, ("service-defaults", "api"): own}, datacenter="dc1").protocol == "tcp"
 
 
-def test_a_router_leads_by_path_header_query_and_method_and_ends_with_everything():
+def test_a_router_matches_path_header_query_and_method_and_ends_with_a_catch_all():
     route = {
         "Match": {
             "HTTP": {
@@ -90,7 +90,7 @@ def test_a_router_leads_by_path_header_query_and_method_and_ends_with_everything
     assert {target.name for target in (chain.target, *chain.targets)} == {"api", "billing"}
 
 
-def test_a_negative_timeout_of_a_route_is_none():
+def test_a_negative_route_timeout_disables_it():
     route = {"Destination": {"RequestTimeout": "-1s", "IdleTimeout": "-1s"}}
     chain = compile_chain("api", entries(("service-router", "api", {"Routes": [route]})), datacenter="dc1")
     assert rules(chain)[0].timeouts == Timeouts(0.0, 0.0)
@@ -150,7 +150,7 @@ def test_a_resolver_redirects_names_a_default_subset_and_balances():
 @pytest.mark.parametrize(
     ("config", "ttl_s"), [({"Session": True}, 0.0), ({"TTL": "60s"}, 60.0), ({"Path": "/"}, None), ({}, None)]
 )
-def test_a_cookie_is_made_only_when_its_life_is_given(config, ttl_s):
+def test_a_cookie_is_generated_only_if_it_has_a_ttl(config, ttl_s):
     """As Consul tells Envoy: without either, requests are hashed by the cookie that the application sets."""
     policy = {"Field": "cookie", "FieldValue": "s", "CookieConfig": config}
     resolver = {"LoadBalancer": {"Policy": "maglev", "HashPolicies": [policy]}}
@@ -158,7 +158,7 @@ def test_a_cookie_is_made_only_when_its_life_is_given(config, ttl_s):
     assert [one.ttl_s for one in chain.target.load_balancing.hash_policies] == [ttl_s]
 
 
-def test_failover_makes_further_instances_and_leaves_out_the_target_itself():
+def test_failover_adds_other_targets_and_excludes_the_target_itself():
     failover = {"*": {"Targets": [{"Service": "shop"}, {"Service": "api"}, {"Datacenter": "dc2"}]}}
     chain = compile_chain("api", entries(("service-resolver", "api", {"Failover": failover})), datacenter="dc1")
     assert chain.target.instances == (Instances("api"), Instances("shop"), Instances("api", elsewhere="dc2"))
@@ -188,6 +188,6 @@ def test_a_redirect_to_another_datacenter_has_a_target_of_its_own():
          "only for ring_hash"),
     ],
 )  # fmt: skip
-def test_what_no_proxy_could_do_is_refused_by_name(items, message):
+def test_unsupported_settings_are_rejected_by_name(items, message):
     with pytest.raises(ConfigError, match=message):
         compile_chain("api", entries(*items), datacenter="dc1")

@@ -26,7 +26,7 @@ def test_a_stored_chain_above_the_limit_can_shrink_but_not_grow():
         check_chain_sizes([("service-resolver", "c")], stored, entries(1000, 10))
 
 
-def test_a_circle_is_left_to_the_compiler_to_reject():
+def test_a_cycle_is_left_to_the_compiler_to_reject():
     circle = by_name(
         ConfigEntry("service-splitter", one, body={"Splits": [{"Service": to}]}) for one, to in ("ab", "ba")
     )

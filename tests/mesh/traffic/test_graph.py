@@ -85,7 +85,7 @@ def test_router_splitters_and_resolvers_are_linked_by_name():
     assert failing.failover == ("spare.default.default.dc1",)
 
 
-def test_a_splitter_behind_another_one_takes_its_place():
+def test_a_nested_splitter_is_flattened():
     """Shares are multiplied in 32 bits and rounded to two decimals; a response passes the outer splitter last."""
     chain = graph(HTTP, RESOLVER, SPLITTER, NESTED)
     splitter = chain.nodes["splitter:web.default.default"]
@@ -111,7 +111,7 @@ def test_another_protocol_takes_routers_and_splitters_out():
     assert not graph(HTTP, overrides=Overrides("http", 5.0)).customized
 
 
-def test_only_a_service_of_its_own_has_a_default_chain():
+def test_only_a_service_without_entries_has_a_default_chain():
     assert graph().is_default
     assert graph(resolver("web")).is_default
     redirected = graph(resolver("web", Redirect={"Service": "other"}))
@@ -141,14 +141,14 @@ def test_only_a_service_of_its_own_has_a_default_chain():
         ),
     ],
 )  # fmt: skip
-def test_where_a_resolver_leads(entries, targets):
+def test_a_resolver_determines_the_target(entries, targets):
     chain = graph(*entries)
     first = chain.nodes[chain.start]
     assert [first.target, *first.failover] == targets
     assert set(chain.targets) == set(targets)
 
 
-def test_an_entry_without_a_protocol_means_tcp_whatever_all_proxies_speak():
+def test_an_entry_without_a_protocol_means_tcp_despite_proxy_defaults():
     assert graph(HTTP).protocol == "http"
     assert graph(HTTP, ("service-defaults", "web", {})).protocol == "tcp"
 
@@ -188,13 +188,13 @@ def splitter(name, to):
         ),
     ],
 )
-def test_entries_that_make_no_sense_together(entries, text):
+def test_inconsistent_entries_are_rejected(entries, text):
     with pytest.raises(ConfigError) as caught:
         graph(*entries)
     assert str(caught.value) == text
 
 
-def test_splitters_that_double_each_time_are_refused_before_they_fill_memory():
+def test_splitters_that_double_each_time_are_rejected_before_they_fill_memory():
     doubling = [HTTP]
     for level in range(16):
         splits = [{"Weight": 50, "Service": f"{side}{level + 1}"} for side in "ab"]
@@ -209,7 +209,7 @@ def test_splitters_that_double_each_time_are_refused_before_they_fill_memory():
         graph(HTTP, *row, ("service-splitter", "all", {"Splits": last_first}), service="all")
 
 
-def test_what_an_entry_leads_to_is_worked_out_once_and_goes_with_the_entry():
+def test_an_entrys_destinations_are_computed_once_and_dropped_with_it():
     former, entry = (ConfigEntry(*splitter("web", name)) for name in ("Old", "New"))
     related = related_services(former)
     assert (related, related_services(entry)) == ({"old"}, {"new"})

@@ -64,7 +64,7 @@ def change(there, written=None, deleted=None, http_rules=()):
         ([HTTP, SPLITTER], {"written": ("service-resolver", "api", {})}, ""),  # what was broken before is no hindrance
     ],
 )
-def test_a_change_is_judged_by_every_chain_that_it_bears_on(there, options, text):
+def test_a_change_is_validated_against_every_chain_that_it_affects(there, options, text):
     if not text:
         change(there, **options)
         return

@@ -42,11 +42,11 @@ def under(percent: float, *targets: tuple[str, int]) -> dict[str, int]:
         ([("other", 3)], {"other": 3}),
     ],
 )
-def test_both_subsets_share_what_they_and_the_whole_service_have(given, wanted):
+def test_both_subsets_share_their_own_traffic_and_that_of_the_whole_service(given, wanted):
     assert under(25, *given) == wanted
 
 
-def test_the_ends_of_the_way_are_one_subset_alone():
+def test_a_shift_of_0_or_100_percent_leaves_one_subset():
     assert under(0, ("v1.api", 90), ("v2.api", 10)) == {"v1.api": 100}
     assert under(100, ("api", 1)) == {"v2.api": 100}
 
@@ -58,7 +58,7 @@ def test_small_shares_and_large_weights_stay_in_proportion():
     assert found["v2.api"] / sum(found.values()) == pytest.approx(0.0001, rel=0.01)
 
 
-def test_what_else_rules_say_stays():
+def test_a_shift_keeps_the_other_settings_of_rules():
     edits = HeaderEdits(add=(("x-version", "1"),))
     action = Forward((WeightedTarget("v1.api", 1, request_headers=edits),), prefix_rewrite="/x")
     answer = Rule(DirectResponse(204))
@@ -74,7 +74,7 @@ def chain(service: str, *entries: ConfigEntry):
     return compile_chain(service, config, datacenter="dc1")
 
 
-def test_it_holds_beside_whatever_entry_routes_the_service():
+def test_a_shift_applies_beside_any_entry_that_routes_the_service():
     quarter = {"v1.api": 75, "v2.api": 25}
     assert shares(chain("api").routes) == [quarter]
     assert {target.name for target in chain("api").targets} == {"v1.api", "v2.api"}

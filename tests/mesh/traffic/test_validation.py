@@ -89,7 +89,7 @@ def header(kind, value="", name="x-a"):
         (table(Rule(API, "r", request_headers=HeaderEdits(add=(("x-forwarded-client-cert", "a"),)))), "edited"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_served_is_refused_with_its_place(refused, words):
+def test_an_invalid_route_is_rejected_with_its_position(refused, words):
     with pytest.raises(ConfigError) as raised:
         check_routes(refused, ("api",))
     assert str(raised.value).startswith("route table 'web', host 'all', rule 'r', ")
@@ -112,7 +112,7 @@ def test_edits_of_the_table_are_checked():
         check_routes(table(request_headers=HeaderEdits(set=((":path", "/"),))), ())
 
 
-def test_a_table_that_uses_everything_is_taken():
+def test_a_table_that_uses_every_feature_is_accepted():
     match = RouteMatch(
         PathMatch("segment", "/a"), (NamedMatch("x-a", StringMatch("present")),),
         (NamedMatch("q", StringMatch("exact")),),

@@ -55,12 +55,12 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_history_of_a_single_copy_is_accepted(name: str) -> None:
+def test_a_linearizable_history_is_accepted(name: str) -> None:
     assert violation(GOOD[name]) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_history_that_no_single_copy_gives_is_named(name: str) -> None:
+def test_a_history_that_is_not_linearizable_is_reported(name: str) -> None:
     found = violation(BAD[name])
     assert found is not None
     assert "is not linearizable" in found
@@ -107,7 +107,7 @@ def test_agrees_with_the_definition_on_random_histories() -> None:
     assert min(verdicts.values()) > 100
 
 
-def test_long_history_with_a_hundred_unanswered_writes_is_decided() -> None:
+def test_a_long_history_with_a_hundred_indeterminate_writes_is_decided() -> None:
     rng = Random(2)
     history, value, now = [], None, 0.0
     for number in range(3000):

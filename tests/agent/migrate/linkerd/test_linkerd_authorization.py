@@ -43,7 +43,7 @@ def sources_of(output):
     return [one["source"] for rule in yaml.safe_load(output.manifests[0])["spec"]["rules"] for one in rule["from"]]
 
 
-def test_a_server_denies_everybody_whom_no_policy_admits():
+def test_a_server_denies_all_callers_that_no_policy_admits():
     assert not sidecar(converted(server()))("web")
     allows = sidecar(converted(server(), allow("Server api", "web")))
     assert [allows(one) for one in ("web", "web.bank", "batch")] == [True, False, False]

@@ -84,7 +84,7 @@ def test_a_token_of_mesh_with_the_same_accessor_is_neither_replaced_nor_deleted(
     assert holder_of(world, OTHER_SECRET) == TOKEN
 
 
-def test_an_interrupted_pass_does_not_make_a_token_of_mesh_a_copy(world):
+def test_an_interrupted_pass_does_not_mark_a_token_of_mesh_as_a_copy(world):
     def lose_lock(path):
         world.term.is_over |= path.startswith("/v1/import/acl")
 
@@ -134,7 +134,7 @@ def test_deletions_reach_mesh(world):
 
 
 @pytest.mark.parametrize("is_in_use", [False, True])
-def test_a_login_that_can_need_a_rejected_role_keeps_the_stream_failing(world, is_in_use):
+def test_a_login_that_may_need_a_rejected_role_keeps_the_mirror_stream_failing(world, is_in_use):
     put_method(world)
     put_rule(world, RULE, "service", "web")
     if is_in_use:
@@ -152,7 +152,7 @@ def test_a_login_that_can_need_a_rejected_role_keeps_the_stream_failing(world, i
 
 
 @pytest.mark.parametrize(("method_type", "fails"), [("jwt", True), ("oidc", False)])
-def test_a_rejected_rule_for_a_role_keeps_the_stream_failing_if_its_method_is_usable(world, method_type, fails):
+def test_a_rejected_binding_rule_keeps_the_mirror_stream_failing_if_its_method_is_usable(world, method_type, fails):
     put_method(world, method_type)
     put_rule(world, RULE, "role", "team-a", Novel=1)
     assert bool(lasting_result(world).errors) == fails

@@ -28,7 +28,7 @@ def having(*objects):
     return ledger
 
 
-def test_only_what_differs_is_sent():
+def test_only_changed_objects_are_sent():
     ledger, changed = having(RULE, POLICY), (*RULE[:2], "{host: b}")
     assert batch_for(ledger, RULE, POLICY) == []
     assert (outcome_of(ledger, RULE), outcome_of(ledger, changed)) == (Outcome(), None)
@@ -47,7 +47,7 @@ def test_many_objects_go_in_few_batches():
     assert len(batch_for(Ledger(), *rules)) == BATCH_CHANGES
 
 
-def test_a_conflict_is_tried_again_after_each_change_in_mesh_and_an_invalid_object_is_not():
+def test_a_conflict_is_retried_after_each_change_in_mesh_and_an_invalid_object_is_not():
     ledger, objects = Ledger(), (RULE, ("DestinationRule", "shop/b", "{}"))
     conflicting, invalid = batch_for(ledger, *objects)
     ledger.receive_result(conflicting, Result("conflict", "another rule"))

@@ -99,7 +99,7 @@ def test_namespaces_are_stored_only_while_a_listener_selects_by_labels():
     )
 
 
-def test_no_route_is_judged_until_the_gateways_are_known():
+def test_no_route_is_evaluated_until_the_gateways_are_known():
     cluster = cluster_of(CLASS, EDGE, unknown=("ListenerSet",))
     assert not wanted_in(cluster)
     assert settled_kinds(cluster).isdisjoint(("HTTPRoute", "Gateway", "Secret", "Namespace"))

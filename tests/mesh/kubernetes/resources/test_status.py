@@ -121,7 +121,7 @@ def test_a_backend_that_cannot_be_in_the_catalog_is_not_resolved(name, is_synced
     assert cause in resolved["message"]
 
 
-def test_a_route_of_another_controller_only_loses_the_parents_of_mesh():
+def test_a_route_of_another_controller_only_loses_its_mesh_parent_statuses():
     theirs = {"parentRef": {"name": "edge"}, "controllerName": "example.com/other"}
     ours = {**theirs, "controllerName": "mesh/gateway-controller"}
     assert updates(ROUTE) == updates((*ROUTE, {"parents": [theirs]})) == {}

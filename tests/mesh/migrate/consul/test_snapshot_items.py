@@ -93,7 +93,7 @@ def test_a_node_is_one_item_and_keeps_meaningful_zeros():
         ([intention("web", "db", DestinationNS="team")], ENTERPRISE),
     ],
 )
-def test_objects_that_belong_elsewhere_are_skipped_with_a_reason(found, reason):
+def test_objects_that_are_not_imported_are_skipped_with_a_reason(found, reason):
     (item,) = items_of(*found)
     assert (reason in item.skip, item.body) == (True, {})
 
@@ -256,7 +256,7 @@ def test_a_damaged_state_raises_only_protocol_errors():
     assert errors > 100
 
 
-def test_an_array_gives_the_same_objects_in_any_blocks():
+def test_a_json_array_gives_the_same_objects_for_any_chunking():
     rng = random.Random(2)
     for _ in range(200):
         rows = [{"Key": "".join(rng.choices('}{]",\\é ', k=5)), "In": [{"a": None}]} for _ in range(rng.randrange(4))]

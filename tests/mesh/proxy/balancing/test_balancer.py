@@ -39,13 +39,13 @@ def _share(chosen, endpoints):
 
 
 @every_kind
-def test_nobody_is_chosen_from_nobody(kind):
+def test_an_empty_set_gives_no_endpoint(kind):
     assert _balancer((), kind=kind).choose(0.0, 1) is None
     assert _balancer((), kind=kind).choose(0.0, 1, backends(1)) is None
 
 
 @every_kind
-def test_everyone_who_is_usable_gets_requests_and_nobody_else(kind):
+def test_exactly_the_usable_endpoints_get_requests(kind):
     endpoints = backends(6)
     endpoints[2].usable = False
     balancer = _balancer(endpoints, kind=kind)
@@ -56,7 +56,7 @@ def test_everyone_who_is_usable_gets_requests_and_nobody_else(kind):
 
 
 @every_kind
-def test_below_the_panic_threshold_everyone_is_used(kind):
+def test_below_the_panic_threshold_all_endpoints_are_used(kind):
     endpoints = backends(5)
     for endpoint in endpoints[:3]:
         endpoint.usable = False
@@ -65,7 +65,7 @@ def test_below_the_panic_threshold_everyone_is_used(kind):
 
 
 @every_kind
-def test_without_panic_and_without_health_there_is_no_answer(kind):
+def test_without_panic_mode_and_healthy_endpoints_none_is_chosen(kind):
     endpoints = [backend(number, usable=False) for number in range(3)]
     assert _balancer(endpoints, kind=kind, panic_threshold=0.0).choose(0.0, 1) is None
     assert _balancer(endpoints, kind=kind).choose(0.0, 1) is not None
@@ -92,7 +92,7 @@ def test_load_spills_over_to_the_next_priority(kind):
 
 
 @pytest.mark.parametrize("kind", HASHING)
-def test_spilling_is_a_matter_of_the_hash_not_of_the_moment(kind):
+def test_spillover_depends_only_on_the_hash(kind):
     first, second = backends(4, usable=False), [backend(100 + number, priority=1) for number in range(4)]
     first[0].usable = first[1].usable = True
     balancer = _balancer(first + second, kind=kind)
@@ -101,7 +101,7 @@ def test_spilling_is_a_matter_of_the_hash_not_of_the_moment(kind):
 
 
 @every_kind
-def test_near_endpoints_are_preferred_and_far_ones_take_over(kind):
+def test_local_endpoints_are_preferred_and_remote_ones_take_over(kind):
     zone = backends(4, locality="eu/a")
     region = [backend(10 + number, locality="eu/b/rack2") for number in range(4)]
     elsewhere = [backend(20 + number, locality="us/a") for number in range(4)]
@@ -121,7 +121,7 @@ def test_near_endpoints_are_preferred_and_far_ones_take_over(kind):
     assert _share(_chosen(balancer), elsewhere) == 1.0
 
 
-def test_priority_comes_before_nearness():
+def test_priority_precedes_locality():
     far, near = backend(0, locality="us/a"), backend(1, locality="eu/a", priority=1)
     policy = LoadBalancing(locality="prefer")
     balancer = make_balancer((far, near), policy, random.Random(1), now=0.0, locality="eu/a")
@@ -143,7 +143,7 @@ def test_locality_weights_share_the_load(kind):
 
 
 @pytest.mark.parametrize("kind", sorted(set(KINDS) - set(HASHING)))
-def test_an_unwell_locality_takes_less(kind):
+def test_an_unhealthy_locality_gets_less_load(kind):
     eu, us, balancer = _located(kind)
     eu[0].usable = eu[1].usable = False
     balancer.health_changed(0.0)
@@ -166,7 +166,7 @@ def test_localities_without_a_weight_are_used_only_when_nothing_else_is(kind):
 
 
 @every_kind
-def test_weights_that_fit_no_endpoint_are_as_good_as_none(kind):
+def test_locality_weights_that_match_no_endpoint_are_ignored(kind):
     endpoints = backends(3, locality="eu/a")
     balancer = _balancer(endpoints, kind=kind)
     policy = LoadBalancing(kind=kind, locality="weighted", locality_weights=(("us", 1),), maglev_table_size=1009)
@@ -177,7 +177,7 @@ def test_weights_that_fit_no_endpoint_are_as_good_as_none(kind):
 
 
 @every_kind
-def test_tried_endpoints_are_passed_over_until_none_is_left(kind):
+def test_tried_endpoints_are_skipped_until_none_is_left(kind):
     one, two, three = backends(3)
     balancer = _balancer((one, two, three), kind=kind)
     assert set(_chosen(balancer, tried=(one,))) == {two, three}
@@ -194,12 +194,12 @@ def test_a_retry_does_not_go_to_an_unusable_endpoint(kind):
 
 
 @every_kind
-def test_when_a_priority_has_been_tried_the_next_one_is(kind):
+def test_a_retry_moves_to_the_next_priority_after_one_is_exhausted(kind):
     first, second = backend(0), backend(1, priority=1)
     assert _balancer((first, second), kind=kind).choose(0.0, 1, (first,)) is second
 
 
-def test_endpoints_of_an_earlier_set_among_the_tried_do_not_matter():
+def test_tried_endpoints_of_an_earlier_set_are_ignored():
     gone, here = backends(2)
     assert _balancer((here,)).choose(0.0, None, (gone,)) is here
 
@@ -228,7 +228,7 @@ _ROWS = st.lists(
     tried_mask=st.lists(st.booleans(), min_size=12, max_size=12),
     seed=st.integers(0, 2**32),
 )
-def test_no_choice_is_unusable_outside_panic_or_tried_or_missing(
+def test_a_chosen_endpoint_is_usable_and_untried_outside_panic_mode(
     rows, later, kind, locality, panic_threshold, slow_start, tried_mask, seed
 ):
     rng = random.Random(seed)
@@ -266,7 +266,7 @@ def test_no_choice_is_unusable_outside_panic_or_tried_or_missing(
 
 
 @given(rows=_ROWS.filter(bool), seed=st.integers(0, 2**32))
-def test_a_level_in_panic_is_one_that_envoy_would_have_in_panic(rows, seed):
+def test_panic_mode_matches_envoys(rows, seed):
     endpoints = [
         backend(number, priority=priority, usable=usable) for number, (_, priority, usable, _, _) in enumerate(rows)
     ]
@@ -284,7 +284,7 @@ def test_a_level_in_panic_is_one_that_envoy_would_have_in_panic(rows, seed):
             assert not threshold_passed[chosen.priority]
 
 
-def test_what_was_removed_is_never_chosen_by_the_new_set():
+def test_a_removed_endpoint_is_never_chosen():
     endpoints = backends(5)
     for kind in KINDS:
         _balancer(endpoints, kind=kind)
@@ -294,7 +294,7 @@ def test_what_was_removed_is_never_chosen_by_the_new_set():
 # ---- making one
 
 
-def test_a_policy_that_cannot_work_makes_no_balancer():
+def test_an_invalid_policy_builds_no_balancer():
     with pytest.raises(ConfigError, match="choice_count"):
         make_balancer(backends(2), LoadBalancing(choice_count=0), random.Random(1), now=0.0)
 
@@ -313,7 +313,7 @@ def test_subsets_are_chosen_by_metadata():
 @pytest.mark.parametrize(
     "policy", [LoadBalancing(maglev_table_size=10), LoadBalancing(hash_policies=(HashPolicy("header", "a b"),))]
 )
-def test_a_worker_is_not_given_a_policy_that_cannot_work(policy):
+def test_a_worker_is_not_given_an_invalid_policy(policy):
     good = TargetConfig("web", ("spiffe://t/web",))
     bad = TargetConfig("web-v2", ("spiffe://t/web",), load_balancing=policy)
     listener = OutboundListener("127.0.0.1", 9000, good, targets=(bad,))

@@ -69,14 +69,14 @@ def test_random_follows_weights():
 
 
 @pytest.mark.parametrize("choice_count", [2, 3])
-def test_of_two_the_less_busy_is_always_taken(choice_count):
+def test_the_less_busy_of_two_endpoints_is_always_chosen(choice_count):
     busy, idle = backend(0, active=5), backend(1)
     balancer = _balancer((busy, idle), choice_count=choice_count)
     assert {balancer.choose(0.0) for _ in range(100)} == {idle}
 
 
 @pytest.mark.parametrize("choice_count", [2, 3, 50])
-def test_equally_busy_ones_share_evenly(choice_count):
+def test_equally_busy_endpoints_share_evenly(choice_count):
     balancer = _balancer(backends(10), choice_count=choice_count)
     assert _shares(balancer, 20_000) == pytest.approx([0.1] * 10, abs=0.015)
 
@@ -101,7 +101,7 @@ def test_two_choices_keep_load_even_where_one_endpoint_is_slow():
     assert endpoints[0].active < 40  # it finishes one in a hundred steps: a blind choice would leave some 450 there
 
 
-def test_unequal_weights_share_by_weight_when_nobody_is_busy():
+def test_unequal_weights_share_by_weight_when_all_are_idle():
     balancer = _balancer([backend(0), backend(1, weight=9)])
     assert _shares(balancer, 1000) == pytest.approx([0.1, 0.9], abs=0.002)
 
@@ -120,7 +120,7 @@ def test_unequal_weights_give_way_to_load_by_the_bias():
 # ---- peak EWMA
 
 
-def test_a_slower_answer_counts_at_once_and_a_faster_one_by_and_by():
+def test_the_estimate_rises_immediately_and_falls_gradually():
     ewma = PeakEwma(decay_s=10.0, initial_s=0.03, now=0.0)
     ewma.observe(1.0, 0.0)
     assert ewma.read(0.0) == 1.0
@@ -130,7 +130,7 @@ def test_a_slower_answer_counts_at_once_and_a_faster_one_by_and_by():
     assert ewma.read(10.0) == 2.0
 
 
-def test_reading_decays_and_changes_nothing():
+def test_reading_the_estimate_applies_decay_without_changing_it():
     ewma = PeakEwma(decay_s=10.0, initial_s=0.03, now=0.0)
     assert ewma.read(10.0) == pytest.approx(0.03 / 2.71828, rel=1e-4)
     assert ewma.read(10.0) == ewma.read(10.0)
@@ -138,7 +138,7 @@ def test_reading_decays_and_changes_nothing():
 
 
 @given(st.lists(st.tuples(st.floats(0.0, 100.0), st.floats(0.0, 60.0)), max_size=30))
-def test_the_estimate_stays_between_nothing_and_the_worst_seen(samples):
+def test_the_estimate_stays_between_zero_and_the_worst_sample(samples):
     ewma, now = PeakEwma(decay_s=10.0, initial_s=0.03, now=0.0), 0.0
     for rtt_s, pause_s in samples:
         now += pause_s
@@ -147,7 +147,7 @@ def test_the_estimate_stays_between_nothing_and_the_worst_seen(samples):
     assert 0.0 <= ewma.read(now) <= max([0.03, *(rtt_s for rtt_s, _ in samples)]) * 1.0000001
 
 
-def test_the_quicker_of_two_is_taken_until_it_has_too_much_in_flight():
+def test_the_faster_of_two_endpoints_is_chosen_until_it_has_too_much_in_flight():
     slow, quick = (backend(number, ewma=PeakEwma(10.0, 0.03, 0.0)) for number in range(2))
     slow.ewma.observe(0.5, 0.0)
     quick.ewma.observe(0.1, 0.0)
@@ -180,7 +180,7 @@ def test_a_new_endpoints_share_grows_with_its_age(kind, age_s, factor):
     )
 
 
-def test_aggression_makes_the_beginning_quicker():
+def test_aggression_speeds_up_slow_start():
     old, new = backend(0), backend(1, joined_at=0.0)
     policy = LoadBalancing(kind="round_robin", slow_start=SlowStart(window_s=100.0, aggression=2.0))
     balancer = make_balancer((old, new), policy, random.Random(1), now=25.0)
@@ -196,7 +196,7 @@ def test_age_belongs_to_the_endpoint_and_outlives_a_change_of_the_set():
     assert _shares(after, 5000, 50.0) == pytest.approx([0.4, 0.2, 0.4], abs=0.002)
 
 
-def test_the_ramp_ends_by_itself():
+def test_slow_start_ends_by_itself():
     old, new = backend(0), backend(1, joined_at=0.0)
     balancer = make_balancer(
         (old, new), LoadBalancing(kind="round_robin", slow_start=WARM_UP), random.Random(1), now=1.0
@@ -226,6 +226,6 @@ def test_the_ramp_ends_by_itself():
         LoadBalancing(slow_start=SlowStart(window_s=1.0, min_percent=101.0)),
     ],
 )
-def test_a_policy_that_cannot_work_is_refused_by_name(policy):
+def test_an_invalid_policy_is_rejected_by_name(policy):
     with pytest.raises(ConfigError, match="load balancing: "):
         check_policy(policy)

@@ -43,11 +43,11 @@ def test_load_spills_to_a_healthy_second_level(healthy, load):
         ((25, 25, 100), (35, 35, 30)),
     ],
 )
-def test_levels_that_are_all_unwell_share_by_their_health(healthy, loads):
+def test_unhealthy_levels_share_load_by_their_health(healthy, loads):
     assert _loads(_divide(*healthy)) == loads
 
 
-def test_what_rounding_leaves_goes_to_the_first_healthy_level():
+def test_the_rounding_remainder_goes_to_the_first_healthy_level():
     # Healths 35, 35 and 28 of 98: 35, 35 and 28 in integers. (Envoy's documentation rounds this row differently.)
     assert _loads(_divide(25, 25, 20, panic_threshold=0.0)) == (37, 35, 28)
     assert _loads(_divide(0, 25, 20, panic_threshold=0.0)) == (0, 56, 44)
@@ -64,7 +64,7 @@ def test_what_rounding_leaves_goes_to_the_first_healthy_level():
         ((0, 0), (True, True)),
     ],
 )
-def test_a_level_panics_only_when_all_together_are_too_unwell(healthy, panics):
+def test_a_level_panics_only_when_overall_health_is_too_low(healthy, panics):
     assert _panics(_divide(*healthy)) == panics
 
 
@@ -77,12 +77,12 @@ def test_when_all_levels_panic_load_goes_by_their_size():
     assert _loads(shares) == (75, 25)
 
 
-def test_without_panic_nobody_stays_nobody():
+def test_without_panic_mode_unhealthy_levels_get_no_load():
     assert _loads(_divide(0, 0, panic_threshold=0.0)) == (100, 0)
     assert _panics(_divide(0, 0, panic_threshold=0.0)) == (False, False)
 
 
-def test_the_panic_threshold_itself_is_no_panic():
+def test_health_exactly_at_the_threshold_does_not_panic():
     assert _panics(divide([(5, 10)], overprovisioning=1.4, panic_threshold=50.0)) == (False,)
     assert _panics(divide([(4, 10)], overprovisioning=1.4, panic_threshold=50.0)) == (True,)
 
@@ -91,7 +91,7 @@ _COUNTS = st.integers(1, 50).flatmap(lambda total: st.tuples(st.integers(0, tota
 
 
 @given(st.lists(_COUNTS, min_size=1, max_size=5), st.floats(1.0, 3.0), st.sampled_from([0.0, 20.0, 50.0, 100.0]))
-def test_all_load_is_given_away_and_to_levels_that_can_take_it(counts, overprovisioning, panic_threshold):
+def test_all_load_is_assigned_to_levels_that_can_take_it(counts, overprovisioning, panic_threshold):
     shares = divide(counts, overprovisioning=overprovisioning, panic_threshold=panic_threshold)
     assert sum(_loads(shares)) == 100
     assert all(load >= 0 for load in _loads(shares))

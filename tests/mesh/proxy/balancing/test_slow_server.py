@@ -44,5 +44,5 @@ def success_rate(kind: str, seed: int) -> float:
     ("kind", "least", "most"),
     [("round_robin", 0.94, 0.96), ("least_request", 0.985, 0.998), ("peak_ewma", 0.999, 1.0)],
 )
-def test_a_slow_server_costs_less_the_more_a_policy_looks(kind, least, most):
+def test_load_aware_policies_reduce_the_cost_of_a_slow_server(kind, least, most):
     assert least <= success_rate(kind, seed=1) <= most

@@ -38,7 +38,7 @@ def test_a_hash_leads_to_the_same_endpoint_in_every_sidecar(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_without_a_hash_requests_go_anywhere(kind):
+def test_requests_without_a_hash_are_spread(kind):
     balancer = _balancer(backends(4), kind=kind)
     assert {balancer.choose(0.0).id for _ in range(200)} == {"e0", "e1", "e2", "e3"}
 
@@ -56,7 +56,7 @@ def test_weights_are_followed(kind, tolerance):
         assert counts[f"e{number}"] / len(KEYS) == pytest.approx(share, rel=tolerance)
 
 
-def test_a_larger_ring_is_a_more_even_one():
+def test_a_larger_ring_is_more_even():
     def spread(size):
         counts = Counter(_places(_balancer(backends(10), kind="ring_hash", ring_size_min=size)))
         return max(counts.values()) - min(counts.values())
@@ -65,7 +65,7 @@ def test_a_larger_ring_is_a_more_even_one():
 
 
 @pytest.mark.parametrize(("kind", "most"), [("ring_hash", 2.2 / 11), ("maglev", 1.6 / 11)])
-def test_little_moves_when_an_endpoint_comes_or_goes(kind, most):
+def test_few_keys_move_when_an_endpoint_is_added_or_removed(kind, most):
     # 1/n has to. Envoy's ring has ceil(1024/n) entries for each: 103 become 94, whose requests move as well.
     ten, eleven = backends(10), backends(11)
     moved = _moved(_places(_balancer(ten, kind=kind)), _places(_balancer(eleven, kind=kind)))
@@ -89,7 +89,7 @@ def test_only_the_requests_of_an_unusable_endpoint_move_and_they_spread(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_retry_goes_where_the_request_would_go_without_the_first(kind):
+def test_a_retry_goes_where_the_request_would_go_without_the_first_endpoint(kind):
     endpoints = backends(5)
     balancer = _balancer(endpoints, kind=kind)
     first = [balancer.choose(0.0, key) for key in KEYS[:500]]
@@ -114,7 +114,7 @@ def _after_a_change(kind, before, after):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_requests_keep_to_the_table_before_until_the_new_one_is_made_step_by_step(kind):
+def test_requests_use_the_old_table_until_the_new_one_is_built(kind):
     endpoints = backends(300)
     former, balancer, fresh = _after_a_change(kind, endpoints[:299], endpoints[1:])
     assert _places(balancer, KEYS[:500]) == [former.choose(0.0, key, endpoints[:1]).id for key in KEYS[:500]]
@@ -124,7 +124,7 @@ def test_requests_keep_to_the_table_before_until_the_new_one_is_made_step_by_ste
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_new_table_is_made_at_once_when_the_one_before_leads_to_nobody(kind):
+def test_a_new_table_is_built_immediately_when_the_old_one_has_no_endpoint(kind):
     endpoints = backends(10)
     _, balancer, fresh = _after_a_change(kind, endpoints[:5], endpoints[5:])
     assert _places(balancer) == _places(fresh)
@@ -134,7 +134,7 @@ def test_a_new_table_is_made_at_once_when_the_one_before_leads_to_nobody(kind):
     assert _places(balancer) == _places(fresh)
 
 
-def test_very_unequal_weights_do_not_make_an_endless_ring():
+def test_very_unequal_weights_keep_the_ring_bounded():
     light, heavy = backend(0), backend(1, weight=10_000_000)
     balancer = _balancer((light, heavy, backend(2, weight=10_000_000)), kind="ring_hash")
     assert set(_places(balancer)) == {"e1", "e2"}
@@ -145,7 +145,7 @@ def test_very_unequal_weights_do_not_make_an_endless_ring():
     assert balancer.choose(0.0, 1, balancer.endpoints[1:]) is light
 
 
-def test_a_ring_has_at_most_the_size_it_may_have():
+def test_a_ring_respects_its_maximum_size():
     endpoints = backends(10)
     assert len(set(_places(_balancer(endpoints, kind="ring_hash", ring_size_min=1, ring_size_max=4)))) <= 4
     assert len(set(_places(_balancer(endpoints, kind="ring_hash", ring_size_min=1, ring_size_max=10)))) == 10
