@@ -54,8 +54,8 @@ class Client:
 
     def answered(self):
         """An answer has come, in one piece as it is short. Whether there is more to do."""
-        answer = self.sock.recv(65536)
-        assert answer.startswith(b"HTTP/1.1 200 "), answer or "the connection was closed"
+        response = self.sock.recv(65536)
+        assert response.startswith(b"HTTP/1.1 200 "), response or "the connection was closed"
         now = time.perf_counter()
         self.took_ms.append((now - self.sent_at) * 1000)
         self._left -= 1

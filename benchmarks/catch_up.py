@@ -35,8 +35,8 @@ _PACED = f"\nfunction delay() return {CONNECTIONS * 1000 // WRITES_PER_S} end\n"
 
 def raft_index(server: AgentProcess, name: str = "applied_index") -> int:
     """As the server says; 0 while it does not answer."""
-    answer = server.get("/v1/agent/self")
-    return int(json.loads(answer)["Stats"]["raft"][name]) if answer else 0
+    response = server.get("/v1/agent/self")
+    return int(json.loads(response)["Stats"]["raft"][name]) if response else 0
 
 
 class Writers:

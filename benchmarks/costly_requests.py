@@ -42,9 +42,9 @@ def prepare(agent):
     """Stores nodes and 24 MB of values, and returns a token that may read the mesh and those values."""
 
     def put(path, body):
-        status, answer = send(agent, ROOT, "PUT", path, body)
-        assert status == 200, f"PUT {path}: {status} {answer}"
-        return json.loads(answer)
+        status, response = send(agent, ROOT, "PUT", path, body)
+        assert status == 200, f"PUT {path}: {status} {response}"
+        return json.loads(response)
 
     for number in range(60):
         put(f"/v1/kv/shop/{number}", "x" * 400_000)

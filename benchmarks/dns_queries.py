@@ -42,13 +42,13 @@ def measure(label: str, pid: int, address: tuple[str, int], name: str, kind: int
             udp.send(message)
         while time.monotonic() - begin < SECONDS:
             try:
-                answer = udp.recv(65535)
+                response = udp.recv(65535)
             except TimeoutError:
                 lost += WINDOW
                 for message in questions[:WINDOW]:
                     udp.send(message)
                 continue
-            assert answer[3] & 15 == 0 < answer[7], f"{name}: not answered"
+            assert response[3] & 15 == 0 < response[7], f"{name}: not answered"
             answered += 1
             udp.send(questions[answered % 1024])
         elapsed, used = time.monotonic() - begin, cpu_seconds(pid) - used

@@ -32,8 +32,8 @@ def open_one(port, context):
     if context is not None:
         connection = context.wrap_socket(connection)
     connection.sendall(REQUEST)
-    answer = connection.recv(65536)
-    assert answer.startswith(b"HTTP/1.1 200"), answer
+    response = connection.recv(65536)
+    assert response.startswith(b"HTTP/1.1 200"), response
     return connection
 
 

@@ -86,9 +86,9 @@ def _page(agent: AgentProcess, path: str):
     def ask(_: int) -> None:
         request = urllib.request.Request(f"{agent.url}{path}?index={index[0]}&wait=10s")
         request.add_header("Accept-Encoding", "gzip")
-        with urllib.request.urlopen(request) as answer:
-            answer.read()
-            index[0] = answer.headers["X-Consul-Index"]
+        with urllib.request.urlopen(request) as response:
+            response.read()
+            index[0] = response.headers["X-Consul-Index"]
 
     return ask
 
@@ -116,9 +116,9 @@ def _edges_share() -> float:
         used = time.process_time()
         for number in range(ANSWERS):
             # Another question each time, as equal ones share an answer.
-            answer = await route.handler(ApiRequest("GET", route.pattern, Params(f"window={60 + number}")))
+            response = await route.handler(ApiRequest("GET", route.pattern, Params(f"window={60 + number}")))
         used = time.process_time() - used
-        assert len(json.loads(answer.body)["Edges"]) == EDGES
+        assert len(json.loads(response.body)["Edges"]) == EDGES
         return used / ANSWERS
 
     return 100 * trio.run(ask) / SIGNALS_S

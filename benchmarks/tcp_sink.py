@@ -55,9 +55,9 @@ def pour(address, port, seconds, connections):
     for connection in opened:
         connection.settimeout(20)
         connection.shutdown(socket.SHUT_WR)
-        with connection, connection.makefile("rb") as answer:
+        with connection, connection.makefile("rb") as response:
             try:
-                arrived += int(answer.readline())
+                arrived += int(response.readline())
             except (OSError, ValueError):
                 failed += 1
     return arrived, failed

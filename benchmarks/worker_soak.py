@@ -103,10 +103,10 @@ def _is_over(peer: Peer) -> bool:
 def _ask(peer: Peer, method: str) -> tuple[bool, str]:
     body = b"Content-Length: 4\r\n\r\nbody" if method == "POST" else b"\r\n"
     peer.send(b"%b /x HTTP/1.1\r\nHost: api\r\n%b" % (method.encode(), body))
-    head, answer = peer.read_message()
+    head, response = peer.read_message()
     if head[9:12] != b"200":
-        raise ValueError(f"{head.splitlines()[0].decode()}: {answer.decode()}")
-    return b"connection: close" in head.lower(), answer.decode()
+        raise ValueError(f"{head.splitlines()[0].decode()}: {response.decode()}")
+    return b"connection: close" in head.lower(), response.decode()
 
 
 class Turmoil:

@@ -15,7 +15,7 @@ from agent.system.subscribers import Subscribers
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.errors import Code, MeshError, NoLeader, OutcomeUnknown, UnknownToken, Unreachable
 from mesh.model.acl import ANONYMOUS_SECRET, AclMode, Default, Mode
-from mesh.model.query import Answer, GetAclMode, ReadOptions, StandingRead
+from mesh.model.query import GetAclMode, IndexedResult, ReadOptions, StandingRead
 
 _LOG = logging.getLogger("mesh.acl")
 
@@ -33,7 +33,7 @@ class Servers(Protocol):
     @property
     def may_judge(self) -> bool: ...
 
-    async def read(self, query: GetAclMode, options: ReadOptions) -> Answer[AclMode]: ...
+    async def read(self, query: GetAclMode, options: ReadOptions) -> IndexedResult[AclMode]: ...
 
     async def ask(self, call: ResolveTokenCall) -> ResolvedToken: ...
 
@@ -110,7 +110,7 @@ class ClientResolver:
     async def _ask(self, secret: str) -> Rights:
         kept = self._kept.get(secret)
         try:
-            answer = await self._servers.ask(ResolveTokenCall(secret, self._index))
+            response = await self._servers.ask(ResolveTokenCall(secret, self._index))
         except UnknownToken:
             self._kept.pop(secret, None)
             raise
@@ -121,7 +121,7 @@ class ClientResolver:
         self._kept.pop(secret, None)
         if len(self._kept) >= KNOWN_MAX:
             del self._kept[next(iter(self._kept))]  # evict the entry that was resolved longest ago
-        self._kept[secret] = made = Kept.made(answer, kept)
+        self._kept[secret] = made = Kept.made(response, kept)
         return made.rights
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -133,8 +133,8 @@ class ClientResolver:
         backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         while True:
             try:
-                answer = await self._servers.read(GetAclMode(), StandingRead(self._index))
-                self._hear(answer)
+                response = await self._servers.read(GetAclMode(), StandingRead(self._index))
+                self._hear(response)
                 backoff.reset()
                 if self._mode != "off":
                     await self.rights("")  # cache the anonymous token for server outages
@@ -147,10 +147,10 @@ class ClientResolver:
                 self.changes.tell()  # the down policy applies now
                 await backoff.sleep()
 
-    def _hear(self, answer: Answer[AclMode]) -> None:
+    def _hear(self, result: IndexedResult[AclMode]) -> None:
         self._hears = True
-        self._index = answer.meta.index
-        self._mode, self._default = answer.value.mode, answer.value.default
+        self._index = result.meta.index
+        self._mode, self._default = result.value.mode, result.value.default
         if self._mode != (self._saved.mode or "off"):
             _LOG.info("the cluster's ACL mode is %s", self._mode)
         if self._mode != self._saved.mode:

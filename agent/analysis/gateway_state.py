@@ -21,7 +21,7 @@ from mesh.model.check import NodeHealth, ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import is_local
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace, is_unmeshed
-from mesh.model.query import Answer, ListConfigEntries, ListNodeHealth, ReadOptions
+from mesh.model.query import IndexedResult, ListConfigEntries, ListNodeHealth, ReadOptions
 from mesh.model.summary import summaries
 from mesh.names import fold
 from mesh.resources.istio.service_entry import label_of
@@ -45,7 +45,7 @@ class GatewayState:
         self,
         applied: Entries,
         proposed: Entries,
-        nodes: Answer[tuple[NodeHealth, ...]],
+        nodes: IndexedResult[tuple[NodeHealth, ...]],
         configs: ConfigCompiler,
         compiler: GatewayCompiler,
         now_s: float,

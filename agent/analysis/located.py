@@ -36,9 +36,9 @@ class Located:
         """Read the services that are not known yet. Return whether there were any, since that can change `homes`."""
         missing = sorted({*services} - self.instances.keys())
         for service in missing:
-            answer = await self._backend.read(health_of(service), ReadOptions())
-            self.instances[service] = answer.value
-            if answer.meta.is_less:
+            result = await self._backend.read(health_of(service), ReadOptions())
+            self.instances[service] = result.value
+            if result.meta.is_less:
                 self.filtered.add(service)
             await trio.lowlevel.checkpoint()
         return bool(missing)
@@ -52,8 +52,8 @@ class Located:
                 raise
             self.has_older_servers = True
         if with_gateways and self.remotes.clusters:
-            answer = await self._backend.read(MESH_GATEWAYS, ReadOptions())
-            self.remotes, self.hides_gateways = Remotes(self.remotes.clusters, answer.value), answer.meta.is_less
+            result = await self._backend.read(MESH_GATEWAYS, ReadOptions())
+            self.remotes, self.hides_gateways = Remotes(self.remotes.clusters, result.value), result.meta.is_less
 
     async def read_named(self, services: Iterable[ServiceRef]) -> Homes:
         """Read the first few services that resources name. Return the namespaces of those with qualified names."""

@@ -75,9 +75,9 @@ class RemoteCalls:
             if located.remotes.cluster(origin) is None:
                 continue
             try:
-                answer = await self._backend.read(health_of(label), ReadOptions())
-                located.instances[label], is_filtered = answer.value, answer.meta.is_less
-                if origin.datacenter and not answer.value and not is_filtered:
+                result = await self._backend.read(health_of(label), ReadOptions())
+                located.instances[label], is_filtered = result.value, result.meta.is_less
+                if origin.datacenter and not result.value and not is_filtered:
                     there = await self.in_datacenter(origin, partial(self._read_there, origin, (service,)))
                     located.instances[label] = tuple(map(by_wan_addresses, there.instances[service]))
                     is_filtered = service in there.filtered

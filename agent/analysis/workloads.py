@@ -20,7 +20,7 @@ from mesh.model.ports import (
     may_be_http,
     port_protocol,
 )
-from mesh.model.query import Answer
+from mesh.model.query import IndexedResult
 from mesh.names import fold
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.resources.document import Document
@@ -68,7 +68,7 @@ class Workloads:
 
     def __init__(
         self,
-        nodes: Answer[tuple[NodeHealth, ...]],
+        nodes: IndexedResult[tuple[NodeHealth, ...]],
         members: MemberTags,
         stored: Entries,
         compiler: ConfigCompiler,

@@ -23,10 +23,10 @@ from agent.http.request import (
     FILTERED_HEADER,
     JSON_TYPE,
     READ_HEADERS,
-    Answer,
     ApiRequest,
     ApiResponse,
     Described,
+    ResponseSpec,
     Route,
     json_response,
 )
@@ -86,12 +86,14 @@ class OpenApi(Endpoints):
     @cached_property
     def document(self) -> Schema:
         """The OpenAPI document."""
-        answers = (one for each in self._routes for one in _answers(each))
-        schemas, components = _schemas(tuple(dict.fromkeys(one.shape for one in answers if one.shape is not None)))
+        response_specs = (one for each in self._routes for one in _route_responses(each))
+        schemas, components = _schemas(
+            tuple(dict.fromkeys(one.shape for one in response_specs if one.shape is not None))
+        )
         paths: dict[str, Schema] = {}
         for each in sorted(self._routes, key=lambda one: (one.pattern, one.method)):
             path = "/".join(f"{{{part[1:]}}}" if part.startswith(":") else part for part in each.pattern.split("/"))
-            responses = _responses(tuple(_answers(each)), _headers(each), schemas)
+            responses = _responses(tuple(_route_responses(each)), _headers(each), schemas)
             paths.setdefault(path, {})[each.method.lower()] = _operation(each) | {"responses": responses}
         return {
             "openapi": "3.1.0",
@@ -100,7 +102,7 @@ class OpenApi(Endpoints):
             "paths": paths,
             "components": {
                 "schemas": components,
-                "responses": {str(status): _response((Answer(status),), (), schemas) for status in _ERRORS},
+                "responses": {str(status): _response((ResponseSpec(status),), (), schemas) for status in _ERRORS},
                 "headers": {name: {"description": text, "schema": schema} for name, (schema, text) in _HEADERS.items()},
             },
         }
@@ -189,10 +191,10 @@ def request_descriptions() -> dict[str, dict[str, str]]:
 # -- responses
 
 
-def _answers(route: Route) -> Iterator[Answer]:
+def _route_responses(route: Route) -> Iterator[ResponseSpec]:
     """Yield the route's responses, except for the errors common to all routes."""
     if route.answer is not Never:
-        yield Answer(200, route.answer, content_type="" if route.answer is None else JSON_TYPE)
+        yield ResponseSpec(200, route.answer, content_type="" if route.answer is None else JSON_TYPE)
     yield from route.others
 
 
@@ -208,33 +210,37 @@ def _headers(route: Route) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _responses(answers: Sequence[Answer], headers: Sequence[str], schemas: Mapping[object, Schema]) -> Schema:
-    """Build the OpenAPI `responses` object of a route from its possible responses, `answers`.
+def _responses(
+    response_specs: Sequence[ResponseSpec], headers: Sequence[str], schemas: Mapping[object, Schema]
+) -> Schema:
+    """Build the OpenAPI `responses` object of a route from its possible responses, `response_specs`.
 
     Errors that all routes can return become references to shared components. If the route declares its own response
     with such a status code, the two are described together in place.
     """
-    by_status: dict[int, list[Answer]] = {}
-    for answer in answers:
-        by_status.setdefault(answer.status, []).append(answer)
+    by_status: dict[int, list[ResponseSpec]] = {}
+    for response_spec in response_specs:
+        by_status.setdefault(response_spec.status, []).append(response_spec)
     responses: Schema = {str(status): {"$ref": f"#/components/responses/{status}"} for status in _ERRORS}
     for status, found in by_status.items():
-        common = (Answer(status),) if status in _ERRORS else ()
+        common = (ResponseSpec(status),) if status in _ERRORS else ()
         responses[str(status)] = _response((*found, *common), headers, schemas)
     return dict(sorted(responses.items()))
 
 
-def _response(answers: Sequence[Answer], headers: Sequence[str], schemas: Mapping[object, Schema]) -> Schema:
-    """Build one OpenAPI response object from `answers`, the possible responses of a route that share a status code."""
-    status = answers[0].status
+def _response(
+    response_specs: Sequence[ResponseSpec], headers: Sequence[str], schemas: Mapping[object, Schema]
+) -> Schema:
+    """Build one OpenAPI response object from `response_specs`, the responses of a route that share a status code."""
+    status = response_specs[0].status
     content: dict[str, list[object]] = {}
-    for answer in answers:
-        if answer.media_type:
-            schema = _TEXT if answer.shape is None else schemas[answer.shape]
-            found = content.setdefault(answer.media_type, [])
+    for response_spec in response_specs:
+        if response_spec.media_type:
+            schema = _TEXT if response_spec.shape is None else schemas[response_spec.shape]
+            found = content.setdefault(response_spec.media_type, [])
             if schema not in found:
                 found.append(schema)
-    reasons = [answer.when for answer in answers if answer.when] or [
+    reasons = [spec.when for spec in response_specs if spec.when] or [
         _ERRORS.get(status, http.HTTPStatus(status).phrase)
     ]
     response: Schema = {"description": "; ".join(reasons)}

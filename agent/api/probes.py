@@ -95,16 +95,16 @@ class Probes:
         """Return the probe routes, without /drain."""
         return (
             Route("GET", "/live", lambda _: text_response("ok\n")),
-            Route("GET", "/joined", self._answer(self._joined)),
-            Route("GET", "/leader", self._answer(self._led)),
-            Route("GET", "/sidecars", self._answer(self._served)),
-            Route("GET", "/sidecars/:name", self._answer(self._has_sidecar, self._served)),
-            Route("GET", "/ready", self._answer(self._joined, self._in_place, self._served, self._in_use)),
-            Route("GET", "/ready/:name", self._answer(self._joined, self._in_place, self._served, self._in_use)),
+            Route("GET", "/joined", self._probe_handler(self._joined)),
+            Route("GET", "/leader", self._probe_handler(self._led)),
+            Route("GET", "/sidecars", self._probe_handler(self._served)),
+            Route("GET", "/sidecars/:name", self._probe_handler(self._has_sidecar, self._served)),
+            Route("GET", "/ready", self._probe_handler(self._joined, self._in_place, self._served, self._in_use)),
+            Route("GET", "/ready/:name", self._probe_handler(self._joined, self._in_place, self._served, self._in_use)),
             Route("GET", "/:other", lambda _: text_response(_OVERVIEW, status=404)),
         )
 
-    def _answer(self, *questions: Question) -> Handler:
+    def _probe_handler(self, *questions: Question) -> Handler:
         async def answer(request: ApiRequest) -> ApiResponse:
             running = self._running()
             if running is None:

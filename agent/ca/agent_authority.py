@@ -24,15 +24,15 @@ from agent.rpc.calls import (
     AgentTlsMember,
     AgentTlsReport,
     CreateJoinToken,
-    JoinAnswer,
     JoinCall,
+    JoinResponse,
     JoinTokenInfo,
-    MeetAnswer,
     MeetCall,
     RenewServicesRoot,
     RequireTls,
     RevokeAgent,
     RevokeJoinToken,
+    RootExchangeResponse,
     RotateAuthority,
     ShowAgentTls,
 )
@@ -162,7 +162,7 @@ class AgentAuthority:
 
     # -- joining
 
-    async def join(self, call: JoinCall) -> JoinAnswer:
+    async def join(self, call: JoinCall) -> JoinResponse:
         """Authenticate an agent and issue its certificate.
 
         If the agent is denied, raises Refused with a message that gives the reason and how to fix it.
@@ -195,7 +195,7 @@ class AgentAuthority:
         )
         trust = self._trust()
         keys = tuple(self._keys())
-        return JoinAnswer(
+        return JoinResponse(
             certificate_pem,
             trust,
             proof(keys[0], "trust", call.csr_der + encode(trust.roots)) if keys else b"",
@@ -293,7 +293,7 @@ class AgentAuthority:
         is_recorded = fold(call.node) in self._store.agent_keys.rows
         return "" if is_recorded else living_rival(self._members(), call.node, agents.pin_of(csr))
 
-    async def meet(self, call: MeetCall) -> MeetAnswer:
+    async def meet(self, call: MeetCall) -> RootExchangeResponse:
         """Serve a remote datacenter's request to exchange the root certificates of the agent CAs.
 
         Stores the remote roots and returns the local ones. Raises Refused if the remote datacenter cannot be
@@ -310,7 +310,7 @@ class AgentAuthority:
         if state.guards_servers and not has_certificate and other != known:
             raise _untrusted(call.datacenter)
         await self.know(call.datacenter, other)
-        return MeetAnswer(self._trust().roots, known is not None)
+        return RootExchangeResponse(self._trust().roots, known is not None)
 
     async def know(self, datacenter: str, other: OtherDatacenter) -> None:
         """Store the root certificates of a remote datacenter's agent CA, so that its servers are trusted.

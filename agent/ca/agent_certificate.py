@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from agent.ca.agent_authority import proof
-from agent.rpc.calls import JoinAnswer, JoinCall
+from agent.rpc.calls import JoinCall, JoinResponse
 from agent.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
@@ -99,7 +99,7 @@ class TrustSource(Protocol):
         """Wait until a CA is available to sign a certificate."""
         ...
 
-    async def join(self, call: JoinCall) -> JoinAnswer:
+    async def join(self, call: JoinCall) -> JoinResponse:
         """Request a certificate from a server."""
         ...
 
@@ -208,7 +208,7 @@ class AgentCertificate:
         fails.
         """
         keys = self._gossip_keys()
-        answer = await self._source.join(
+        response = await self._source.join(
             JoinCall(
                 csr_der,
                 self._node,
@@ -219,11 +219,12 @@ class AgentCertificate:
         )
         known = self._port.trust.roots
         proven = any(
-            hmac.compare_digest(proof(key, "trust", csr_der + encode(answer.trust.roots)), answer.proof) for key in keys
+            hmac.compare_digest(proof(key, "trust", csr_der + encode(response.trust.roots)), response.proof)
+            for key in keys
         )
         if keys and not known and not proven:
             raise Refused("the server that answered does not have this cluster's gossip key")
-        return answer.certificate_pem, answer.trust
+        return response.certificate_pem, response.trust
 
     async def _keep_saved(self) -> None:
         """Write the agent's certificate, CA roots and revocations to disk whenever they change, until cancelled.

@@ -41,7 +41,7 @@ from mesh.errors import (
     UnknownToken,
 )
 from mesh.model.ca import CaRoots, IssuedLeaf
-from mesh.model.query import Answer, GetCaRoots, ReadOptions
+from mesh.model.query import GetCaRoots, IndexedResult, ReadOptions
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import SpiffeId, service_spiffe_id
 
@@ -278,9 +278,9 @@ class LeafManager:
             if self._files is not None:
                 nursery.start_soon(self._save_roots, self._files)
             task_status.started()
-            await follow_reads(self._read_roots, self._roots_answered, name=GetCaRoots.__name__, rng=self._rng)
+            await follow_reads(self._read_roots, self._receive_roots, name=GetCaRoots.__name__, rng=self._rng)
 
-    async def _read_roots(self, options: ReadOptions) -> Answer[CaRoots]:
+    async def _read_roots(self, options: ReadOptions) -> IndexedResult[CaRoots]:
         if self._roots.trust_domain:  # a stale read could bring back a root that was removed
             options = replace(options, consistency="default")
         return await self._backend.read(GetCaRoots(), options)
@@ -300,11 +300,11 @@ class LeafManager:
         self._news[entry.key] = None
         self._changed.set()
 
-    def _roots_answered(self, answer: Answer[CaRoots]) -> None:
-        self._roots_index = answer.meta.index
+    def _receive_roots(self, result: IndexedResult[CaRoots]) -> None:
+        self._roots_index = result.meta.index
         # An empty trust domain: the CA does not exist yet.
-        if answer.value.trust_domain and answer.value != self._roots:
-            self._take_roots(answer.value)
+        if result.value.trust_domain and result.value != self._roots:
+            self._take_roots(result.value)
             self._roots_changed.set()
 
     def _take_roots(self, roots: CaRoots) -> None:

@@ -14,7 +14,7 @@ from agent.state.follow import follow
 from mesh.health import alias_result
 from mesh.model.catalog import NodeServices
 from mesh.model.check import Check, CheckDefinition
-from mesh.model.query import Answer, GetNodeServices, ListNodeChecks
+from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks
 from mesh.names import fold
 
 
@@ -95,8 +95,8 @@ class RemoteAlias:
         self._definition = definition
         self._own = fold(node_name), fold(definition.check_id)
         self._report = report
-        self._services: Answer[NodeServices | None] | None = None
-        self._checks: Answer[tuple[Check, ...]] | None = None
+        self._services: IndexedResult[NodeServices | None] | None = None
+        self._checks: IndexedResult[tuple[Check, ...]] | None = None
 
     async def run(self, backend: Backend, rng: random.Random) -> None:
         """Watch the target node's services and checks with blocking queries, and report a result after each update."""
@@ -105,12 +105,12 @@ class RemoteAlias:
             nursery.start_soon(partial(follow, backend, GetNodeServices(node), self._take_services, rng=rng))
             nursery.start_soon(partial(follow, backend, ListNodeChecks(node), self._take_checks, rng=rng))
 
-    def _take_services(self, answer: Answer[NodeServices | None]) -> None:
-        self._services = answer
+    def _take_services(self, result: IndexedResult[NodeServices | None]) -> None:
+        self._services = result
         self._update()
 
-    def _take_checks(self, answer: Answer[tuple[Check, ...]]) -> None:
-        self._checks = answer
+    def _take_checks(self, result: IndexedResult[tuple[Check, ...]]) -> None:
+        self._checks = result
         self._update()
 
     def _update(self) -> None:

@@ -18,13 +18,13 @@ from agent.gossip.servers import ServerList, ServerMember
 from agent.net.addresses import join_address
 from agent.raft.driver import RaftDriver
 from agent.rpc import RpcPool
-from agent.rpc.calls import CALLS, BootstrapAnswer, BootstrapCall, decode_result
+from agent.rpc.calls import CALLS, BootstrapCall, BootstrapResponse, decode_result
 from mesh.errors import MeshError
 
 _LOG = logging.getLogger("mesh.server")
 
 RETRY_S = 0.5
-ANSWER_S = 5.0
+RESPONSE_S = 5.0
 PATIENCE_S = 10.0  # delay before logging what this server is waiting for
 ALONE_S = 60.0  # delay before a single server bootstraps although its join addresses do not respond
 
@@ -74,9 +74,9 @@ class Bootstrapper:
         )
         return True
 
-    async def answer(self, _: BootstrapCall) -> BootstrapAnswer:
+    async def answer(self, _: BootstrapCall) -> BootstrapResponse:
         """Tell another server whether this server has Raft state, and which initial voters it expects."""
-        return BootstrapAnswer(self._raft.has_state(), self.candidates())
+        return BootstrapResponse(self._raft.has_state(), self.candidates())
 
     def candidates(self) -> tuple[str, ...]:
         """Return the sorted IDs of the servers that should be the initial voters.
@@ -136,15 +136,17 @@ class Bootstrapper:
     async def _agrees(self, server: ServerMember, candidates: tuple[str, ...]) -> bool:
         try:
             call = BootstrapCall()
-            answer = decode_result(call, await self._pool.call(server.address, CALLS.encode(call), timeout_s=ANSWER_S))
+            response = decode_result(
+                call, await self._pool.call(server.address, CALLS.encode(call), timeout_s=RESPONSE_S)
+            )
         except MeshError as error:
             _LOG.debug("asking %s before bootstrapping: %s", server.name, error)
             return False
-        if answer.has_state:
+        if response.has_state:
             self._complain(f"{server.name} is part of a cluster already: waiting for its leader to add this server")
             return False
         # A server that chose other candidates might bootstrap with them.
-        return answer.candidates == candidates or (server.node_id not in candidates and not answer.candidates)
+        return response.candidates == candidates or (server.node_id not in candidates and not response.candidates)
 
     def _begin(self, candidates: tuple[str, ...]) -> None:
         voters = [server for server in map(self._servers.get, candidates) if server is not None]

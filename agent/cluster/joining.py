@@ -18,7 +18,7 @@ from agent.gossip.join import knows_peers
 from agent.gossip.keyring_file import KeyringFile
 from agent.net.addresses import Address, join_address, split_address
 from agent.rpc import RpcPool
-from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinAnswer, JoinCall, TrustCall, decode_result
+from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinCall, JoinResponse, TrustCall, decode_result
 from agent.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import Backoff
 from agent.system.runtime import Runtime
@@ -80,8 +80,8 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
     while True:
         for server in token.servers:
             try:
-                answer = await _join(config, runtime, token, saved, server)
-                return _with_answer(config, saved, answer)
+                response = await _join(config, runtime, token, saved, server)
+                return _apply_join_response(config, saved, response)
             except Refused as error:
                 raise ConfigError(f"join_token: the cluster rejected this agent: {error}{hint}") from error
             except MeshError as error:
@@ -93,7 +93,7 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
 
 async def _join(
     config: AgentConfig, runtime: Runtime, token: JoinText, saved: SavedIdentity, server: Address
-) -> JoinAnswer:
+) -> JoinResponse:
     """Request this agent's certificate from `server` with the join token, and return the server's response.
 
     The token's secret is sent only after the server's CA has been verified against the token. Raises Unreachable if the
@@ -111,7 +111,7 @@ async def _join(
     )
     port.speaks_plain = lambda: False
     pool = RpcPool(runtime.random_source("join"), tls=port)
-    outcome: JoinAnswer | MeshError
+    outcome: JoinResponse | MeshError
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.run)
         try:
@@ -131,7 +131,7 @@ async def _ask(
     port: PortTls,
     pool: RpcPool,
     server: Address,
-) -> JoinAnswer:
+) -> JoinResponse:
     first = TrustCall()
     trust = decode_result(first, await pool.call(server, CALLS.encode(first), timeout_s=RPC_TIMEOUT_S))
     roots = tuple(pem for pem in trust.roots if agents.pin_of(agents.load_pem(pem)) == token.pin)
@@ -143,16 +143,18 @@ async def _ask(
     return decode_result(call, await pool.call(server, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S))
 
 
-def _with_answer(config: AgentConfig, saved: SavedIdentity, answer: JoinAnswer) -> AgentConfig:
-    if answer.gossip_keys:  # before the certificate: once that is stored, the token is not used again
-        KeyringFile(config.keyring_folder, "local", b"").save(answer.gossip_keys)
-        config = replace(config, gossip_key=answer.gossip_keys[0])
+def _apply_join_response(config: AgentConfig, saved: SavedIdentity, response: JoinResponse) -> AgentConfig:
+    if response.gossip_keys:  # before the certificate: once that is stored, the token is not used again
+        KeyringFile(config.keyring_folder, "local", b"").save(response.gossip_keys)
+        config = replace(config, gossip_key=response.gossip_keys[0])
     folder = config.identity_folder
     if folder is not None:
         folder.mkdir(mode=0o700, exist_ok=True)
-        save_identity(folder, SavedIdentity(saved.key_pem, answer.certificate_pem, answer.trust, seeds=answer.seeds))
+        save_identity(
+            folder, SavedIdentity(saved.key_pem, response.certificate_pem, response.trust, seeds=response.seeds)
+        )
     _LOG.info("this host has joined the cluster; its join token is no longer needed")
-    return config if config.retry_join else replace(config, retry_join=answer.seeds, rejoin_after_leave=True)
+    return config if config.retry_join else replace(config, retry_join=response.seeds, rejoin_after_leave=True)
 
 
 def _as_member(config: AgentConfig, seeds: tuple[str, ...]) -> AgentConfig:

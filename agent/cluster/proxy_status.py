@@ -53,7 +53,7 @@ class ProxyStatuses:
         self._contacts = Contacts()
         self._ages_s: dict[str, float] = {}
         self._stale: dict[str, float] = {}
-        server.backend.answer(ProxyStatusCall, self._answer)
+        server.backend.answer(ProxyStatusCall, self._handle_call)
         metrics.gauge("mesh.stale_agents", lambda: float(len(self._stale)))
         metrics.labelled_gauge("mesh.stale_agent.age_seconds", self._oldest)
 
@@ -98,7 +98,7 @@ class ProxyStatuses:
                 streams[agent] = min(age_s, streams.get(agent, age_s))
         return streams
 
-    async def _answer(self, call: ProxyStatusCall) -> ClusterProxies:
+    async def _handle_call(self, call: ProxyStatusCall) -> ClusterProxies:
         server, turn = self._server, Turn()
         gathered = await server.backend.ask(EdgesGatherCall(_EDGES_SINCE_S, proxies=True))
         await self._refresh()

@@ -19,7 +19,7 @@ from agent.subscriptions.server import SubscriptionServer
 from agent.telemetry import Metrics
 from mesh.acl.agents import ELSEWHERE
 from mesh.errors import MeshError, UnknownToken
-from mesh.model.query import Answer, Asks, GetCaRoots, ReadMeta, ReadOptions
+from mesh.model.query import Asks, GetCaRoots, IndexedResult, ReadMeta, ReadOptions
 from mesh.model.slices import Sliced
 from mesh.raft.config import RaftConfig
 from mesh.state import queries
@@ -63,8 +63,10 @@ class GuardedState:
             reading = yield from queries.run_in_steps(self._store, query)
         else:
             reading = queries.run(self._store, query)
-        answer = yield from self._guard.seen_in_steps(rights, query, Answer(reading.value, ReadMeta(reading.index)))
-        return Result(answer.value, reading.index, answer.meta.is_less, reading.watch_keys)
+        result = yield from self._guard.seen_in_steps(
+            rights, query, IndexedResult(reading.value, ReadMeta(reading.index))
+        )
+        return Result(result.value, reading.index, result.meta.is_less, reading.watch_keys)
 
 
 def _principal(token: str | None) -> Principal:

@@ -202,7 +202,7 @@ class ServerCluster(Cluster):
         self._remote_clusters = self._make_remote_clusters(registry)
         self.peering = self._make_peering()
         self._backups = self._make_backups()
-        self._answer_calls(sessions)
+        self._register_handlers(sessions)
         self.subscribe(self._duties.handle_event)
         self.subscribe(self._identity.handle_event)
         self._add_gauges()
@@ -374,7 +374,7 @@ class ServerCluster(Cluster):
         self._tokens.serve(backend)
         return backend
 
-    def _answer_calls(self, sessions: SessionKeeper) -> None:
+    def _register_handlers(self, sessions: SessionKeeper) -> None:
         """Register the RPC handlers for sessions, certificates, snapshots, bootstrapping and operator actions."""
         config, duties = self._config, self._duties
 
@@ -398,30 +398,30 @@ class ServerCluster(Cluster):
 
         own = partial(own_report, config.node_name, self.leadership, self._backups, self.overload)
         archives, streams = self._backups.archives, self.subscriptions.stream_ages_s
-        answer = self.backend.answer
-        answer(JournalCall, self._journal.answer)
-        answer(RenewSessionCall, renew)
-        answer(SignLeafCall, sign)
-        answer(ConfigureCaCall, lambda call: duties.authority.configure(call.config))
-        answer(
+        response = self.backend.answer
+        response(JournalCall, self._journal.answer)
+        response(RenewSessionCall, renew)
+        response(SignLeafCall, sign)
+        response(ConfigureCaCall, lambda call: duties.authority.configure(call.config))
+        response(
             SigningRequestCall, lambda call: duties.authority.request_intermediate(call.subject, replaces=call.replaces)
         )
-        answer(
+        response(
             ImportIntermediateCall,
             lambda call: duties.authority.import_intermediate(call.chain_pem, None if call.force else proxies),
         )
-        answer(RetireRootsCall, lambda call: duties.authority.retire_old_roots(None if call.force else proxies))
-        answer(PrivateKeyCall, KeyRequests(self.store, self.guard, config.datacenter).answer)
-        answer(ArchiveCall, archives.answer, has=lambda call: call.archive_id in archives)
+        response(RetireRootsCall, lambda call: duties.authority.retire_old_roots(None if call.force else proxies))
+        response(PrivateKeyCall, KeyRequests(self.store, self.guard, config.datacenter).answer)
+        response(ArchiveCall, archives.answer, has=lambda call: call.archive_id in archives)
         self._proxy_statuses = ProxyStatuses(self, self._metrics)
-        answer(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own, streams).answer)
-        answer(OperatorCall, lambda call: self.voters.operate(call.action))
-        answer(BootstrapCall, self._bootstrapper.answer)
-        answer(ServerSettingsCall, settings)
-        answer(JoinCall, self.agent_authority.join)
-        answer(MeetCall, self.agent_authority.meet)
-        answer(TrustCall, self._trust.answer)
-        answer(AgentTlsCall, lambda call: self.agent_authority.operate(call.action))
+        response(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own, streams).answer)
+        response(OperatorCall, lambda call: self.voters.operate(call.action))
+        response(BootstrapCall, self._bootstrapper.answer)
+        response(ServerSettingsCall, settings)
+        response(JoinCall, self.agent_authority.join)
+        response(MeetCall, self.agent_authority.meet)
+        response(TrustCall, self._trust.answer)
+        response(AgentTlsCall, lambda call: self.agent_authority.operate(call.action))
 
     def _make_wan(self, tags: dict[str, str]) -> WanPool | None:
         if self._config.ports.serf_wan == PORT_OFF:

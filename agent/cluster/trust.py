@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from agent.ca.agent_authority import AgentAuthority, trust_of
 from agent.gossip.servers import CERTIFIED, ServerList, ServerMember
 from agent.rpc import RpcPool
-from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, JoinAnswer, JoinCall, StatusCall, TrustCall, decode_result
+from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, JoinCall, JoinResponse, StatusCall, TrustCall, decode_result
 from agent.rpc.port_tls import PortTls
 from agent.state.watches import Watches
 from agent.system.gate import WAKE_UPS, GatedEvent
 from mesh.errors import MeshError, OutcomeUnknown, Unreachable
 from mesh.model.agent_tls import AgentRoot, AgentTrust, OtherDatacenter
-from mesh.model.query import AnswerT
+from mesh.model.query import QueryResultT
 from mesh.state.store import Store
 from mesh.state.watch import AGENT_TLS, ROOTS
 
@@ -81,7 +81,7 @@ class AskedTrust:
         while not self._certified():
             await self._servers.changed()
 
-    async def _ask(self, call: Call[AnswerT], timeout_s: float) -> AnswerT:
+    async def _ask(self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
         """Send the RPC call to the live servers with a CA-signed certificate in turn, and return the first response.
 
         Raises the last error if no server responds.
@@ -89,13 +89,13 @@ class AskedTrust:
         failure: MeshError = Unreachable("no server has a certificate yet")
         for server in self._certified():
             try:
-                answer = await self._pool.call(server.address, CALLS.encode(call), timeout_s=timeout_s)
-                return decode_result(call, answer)
+                response = await self._pool.call(server.address, CALLS.encode(call), timeout_s=timeout_s)
+                return decode_result(call, response)
             except (Unreachable, OutcomeUnknown) as error:
                 failure = error
         raise failure
 
-    async def join(self, call: JoinCall) -> JoinAnswer:
+    async def join(self, call: JoinCall) -> JoinResponse:
         """Request a certificate for this agent from a server."""
         return await self._ask(call, RPC_TIMEOUT_S)
 
@@ -234,8 +234,8 @@ class Introductions:
         for server in servers:
             try:
                 said = await self._pool.call(server.address, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S)
-                answer = decode_result(call, said)
-                await self._authority.know(datacenter, OtherDatacenter(answer.roots, is_mutual=answer.knows_caller))
+                response = decode_result(call, said)
+                await self._authority.know(datacenter, OtherDatacenter(response.roots, is_mutual=response.knows_caller))
             except MeshError as error:
                 _LOG.debug(
                     "exchanging CA roots with datacenter %s through %s failed: %s", datacenter, server.name, error

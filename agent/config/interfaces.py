@@ -15,7 +15,7 @@ _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port
 _ADDRESS = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, interface index
 _FLAGS = {0x1: "up", 0x2: "broadcast", 0x8: "loopback", 0x10: "point-to-point", 0x1000: "multicast"}
-_ANSWER_BYTES = 1 << 16
+_RESPONSE_BYTES = 1 << 16
 
 IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
@@ -39,7 +39,7 @@ def interface_addresses() -> tuple[InterfaceAddress, ...]:
             request = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
             kernel.sendto(_HEADER.pack(16 + len(request), _RTM_GETADDR, _NLM_F_REQUEST_DUMP, 1, 0) + request, (0, 0))
             while True:
-                data = kernel.recv(_ANSWER_BYTES)
+                data = kernel.recv(_RESPONSE_BYTES)
                 while data:
                     length, kind, *_ = _HEADER.unpack_from(data)
                     if kind in (_NLMSG_DONE, _NLMSG_ERROR) or length < _HEADER.size:

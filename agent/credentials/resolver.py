@@ -17,7 +17,7 @@ from mesh.errors import ConfigError, MeshError, NotFound, PermissionDenied, Refu
 from mesh.gateways.certificates import entry_key, material_in, missing, unusable_ca, unusable_certificate
 from mesh.gateways.key_access import FileKeyRule
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import Answer, GetConfigEntry
+from mesh.model.query import GetConfigEntry, IndexedResult
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.entries.gateways import FileCertificate
 
@@ -85,9 +85,9 @@ class Resolver:
                     await self._entry_changed.wait()
                     of_version.cancel_scope.cancel()
 
-    def _receive(self, answer: Answer[ConfigEntry | None]) -> None:
-        if answer.value is None or answer.value != self._entry:
-            self._entry = answer.value
+    def _receive(self, result: IndexedResult[ConfigEntry | None]) -> None:
+        if result.value is None or result.value != self._entry:
+            self._entry = result.value
             self._entry_changed.set()
 
     async def _resolve(self, entry: ConfigEntry | None) -> None:

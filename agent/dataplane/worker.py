@@ -200,7 +200,7 @@ class Worker:
         with trio.CancelScope() as scope:
             async with stream:
                 try:
-                    await self._answer_all(stream, scope)
+                    await self._serve_requests(stream, scope)
                 except MeshError as error:
                     self._reactor.repeats.warning("control", "a control connection was closed: %s", error)
                 except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -219,7 +219,7 @@ class Worker:
             self._current = scope
             self._agent_lost_at = float("inf")
 
-    async def _answer_all(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
+    async def _serve_requests(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
         frames = DescriptorStream(stream)
         reader = FrameReader(frames)
         try:

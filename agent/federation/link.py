@@ -17,7 +17,15 @@ from mesh.federation import import_problem
 from mesh.model.ca import CaRoots
 from mesh.model.check import ServiceHealth
 from mesh.model.command import Command, CommandResult, Rejected, RemoteClusterSet
-from mesh.model.query import Answer, AnswerT, Asks, GetCaRoots, ListMeshGateways, ListServiceHealth, ReadOptions
+from mesh.model.query import (
+    Asks,
+    GetCaRoots,
+    IndexedResult,
+    ListMeshGateways,
+    ListServiceHealth,
+    QueryResultT,
+    ReadOptions,
+)
 from mesh.model.remotes import IMPORTED_SERVICES_MAX, ImportChange, Origin, RemoteCluster, gateway_addresses
 from mesh.model.wan_addresses import by_wan_addresses
 from mesh.state.remotes import batches, differences
@@ -93,12 +101,12 @@ class Link:
 
     # -- reading
 
-    async def _read(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT]:
+    async def _read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Read from the datacenter. Its servers are checked afterwards too, because a blocking query takes long."""
         self._require_servers()
-        answer = await self._federation.backend.in_datacenter(self._origin.datacenter).read(query, options)
+        response = await self._federation.backend.in_datacenter(self._origin.datacenter).read(query, options)
         self._require_servers()
-        return answer
+        return response
 
     def _servers_problem(self, offered: str = "") -> str:
         return import_problem(self._federation.servers(self._origin.datacenter), self._cluster.trust_domain, offered)
@@ -110,29 +118,29 @@ class Link:
     async def _follow_roots(self) -> None:
         """Follow the CA roots. This query also shows whether the datacenter is reachable."""
 
-        async def read(options: ReadOptions) -> Answer[CaRoots]:
+        async def read(options: ReadOptions) -> IndexedResult[CaRoots]:
             # After a failure, do not block: the other queries wait for this result.
             options = options if self._is_reachable.is_set() else replace(options, min_index=0)
             while True:
                 with trio.CancelScope() as self._roots_query:
                     try:
-                        answer = await self._read(GetCaRoots(), options)
-                        self._require_servers(answer.value.trust_domain)
+                        result = await self._read(GetCaRoots(), options)
+                        self._require_servers(result.value.trust_domain)
                     except MeshError as error:
                         self._set_problem(str(error))
                         raise
                     self._set_problem("")
-                    return answer
+                    return result
 
         await follow_reads(read, self._take_roots, name=str(self._origin), rng=self._federation.rng)
 
-    async def _follow(self, query: Asks[AnswerT], take: Callable[[AnswerT], None]) -> None:
-        async def read(options: ReadOptions) -> Answer[AnswerT]:
+    async def _follow(self, query: Asks[QueryResultT], take: Callable[[QueryResultT], None]) -> None:
+        async def read(options: ReadOptions) -> IndexedResult[QueryResultT]:
             await self._is_reachable.wait()
             return await self._read(query, options)
 
         name = f"{type(query).__name__} in {self._origin}"
-        await follow_reads(read, lambda answer: take(answer.value), name=name, rng=self._federation.rng)
+        await follow_reads(read, lambda result: take(result.value), name=name, rng=self._federation.rng)
 
     async def _follow_service(self, service: str, scope: trio.CancelScope) -> None:
         with scope:
@@ -158,8 +166,8 @@ class Link:
             _LOG.info("%s: %s", self._origin, problem or "it is reachable")
             self._change(replace(self._cluster, problem=problem))
 
-    def _take_roots(self, answer: Answer[CaRoots]) -> None:
-        roots = answer.value
+    def _take_roots(self, result: IndexedResult[CaRoots]) -> None:
+        roots = result.value
         if roots.roots:
             pems = tuple(root.root_cert_pem for root in roots.roots)
             self._change(replace(self._cluster, trust_domain=roots.trust_domain, roots_pem=pems))

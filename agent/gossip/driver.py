@@ -406,7 +406,7 @@ class GossipDriver:
                     if event is not None:
                         event.set()
                 case QueryAnswered():
-                    self._note_answer(output)
+                    self._record_response(output)
                 case QueryEnded():
                     if output.identity in self._queries:
                         self._queries[output.identity].ended.set()
@@ -420,7 +420,7 @@ class GossipDriver:
         if deadline < self._pump_scope.deadline:
             self._pump_scope.deadline = deadline
 
-    def _note_answer(self, output: QueryAnswered) -> None:
+    def _record_response(self, output: QueryAnswered) -> None:
         result = self._queries.get(output.identity)
         if result is None:
             return  # the caller was cancelled
@@ -537,7 +537,7 @@ class GossipDriver:
     async def _serve_stream(self, connection: trio.socket.SocketType, host: str) -> None:
         try:
             with connection, trio.move_on_after(self._config.stream_timeout_s) as scope:
-                await self._answer(trio.SocketStream(connection), host)
+                await self._handle_stream(trio.SocketStream(connection), host)
             if scope.cancelled_caught:
                 self._node.counters["stream-timeout"] += 1
                 self._log("stream-timeout", f"a gossip stream from {host} stalled and was closed")
@@ -550,7 +550,7 @@ class GossipDriver:
             if not self._inbound_from[host]:
                 del self._inbound_from[host]
 
-    async def _answer(self, stream: trio.SocketStream, host: str) -> None:
+    async def _handle_stream(self, stream: trio.SocketStream, host: str) -> None:
         try:
             message = await self._streams.read_message(stream)
         except Unreachable:

@@ -10,7 +10,7 @@ from mesh.http.send import response_bytes
 _END = b"\r\n"
 
 
-class AnswerHeads:
+class ResponseHeadEncoder:
     """An encoder of the status line and headers, for keep-alive responses with a known Content-Length."""
 
     __slots__ = ("_second", "_starts", "common")

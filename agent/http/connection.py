@@ -164,7 +164,7 @@ class HttpConnection:
                     self._receive(data)
                     if not self._events:
                         return self._outlook()
-                rest = self._answer_next()
+                rest = self._handle_next()
         except Exception as error:
             return _raise(error)
         if rest is not None or self._promised is not None:
@@ -228,9 +228,9 @@ class HttpConnection:
                 if rest is not None:
                     await rest
         if self._deadline.is_overdue:
-            await self._answer_overdue()
+            await self._respond_timeout()
 
-    async def _answer_overdue(self) -> None:
+    async def _respond_timeout(self) -> None:
         if self._phase == "head":
             data = self._codec.reject(Rejected(408, "timed out reading the request headers"))
         elif self._phase == "handler" and self._head is not None:
@@ -269,7 +269,7 @@ class HttpConnection:
 
     # -- one request
 
-    def _answer_next(self) -> Rest | None:
+    def _handle_next(self) -> Rest | None:
         """Handle the next queued request."""
         head = self._events.popleft()
         if isinstance(head, Rejected):
@@ -291,8 +291,8 @@ class HttpConnection:
         body = None if is_large else self._take_body(body_max)
         if body is None:
             self._wait_for("body", self._limits.body_s)
-            return self._answer_late(head, judged, body_max)
-        return self._answer(head, judged, body)
+            return self._handle_after_body(head, judged, body_max)
+        return self._run_handler(head, judged, body)
 
     def _take_body(self, bytes_max: int) -> bytes | None:
         """Return the request body if it has already arrived in one piece and is no larger than `bytes_max`.
@@ -311,7 +311,7 @@ class HttpConnection:
                 return body
         return None
 
-    async def _answer_late(self, head: RequestHead, judged: Admitted | ApiResponse, body_max: int) -> None:
+    async def _handle_after_body(self, head: RequestHead, judged: Admitted | ApiResponse, body_max: int) -> None:
         """Wait for the rest of the request body, then handle the request. A body larger than `body_max` gets a 413.
 
         `judged` is the outcome of checking the request headers: the routed request, or a response that is already
@@ -331,7 +331,7 @@ class HttpConnection:
                     size = f"({head.content_length} bytes)" if head.content_length is not None else ""
                     text = f"Request body{size} too large, max size: {body_max} bytes."
                     judged = text_response(text, status=413)
-            rest = self._answer(head, judged, body or b"")
+            rest = self._run_handler(head, judged, body or b"")
         if rest is not None:
             await rest
 
@@ -384,7 +384,7 @@ class HttpConnection:
                 case unexpected:  # unreachable: the codec reports a premature EOF as Rejected
                     raise AssertionError(f"{unexpected!r} inside a message")
 
-    def _answer(self, head: RequestHead, judged: Admitted | ApiResponse, body: bytes | IO[bytes]) -> Rest | None:
+    def _run_handler(self, head: RequestHead, judged: Admitted | ApiResponse, body: bytes | IO[bytes]) -> Rest | None:
         """Run the handler of a fully received request and send its response.
 
         If `judged` is already a response, such as a routing error, send it without running a handler. Return a
@@ -408,7 +408,7 @@ class HttpConnection:
         if isinstance(reply, Promise) and reply.begin(self._tell):
             self._promised = head, route, request, reply, start
             return None
-        return self._answer_when_ready(head, route, request, reply, start)
+        return self._respond_when_ready(head, route, request, reply, start)
 
     def _tell(self) -> None:
         """Record that a handler's pending reply is ready, and make the poller send the response soon.
@@ -424,11 +424,11 @@ class HttpConnection:
         self._promised, self._is_told = None, False
         reply = begin(promise.keep, request)
         if not isinstance(reply, ApiResponse):
-            return self._answer_when_ready(head, route, request, reply, start)
+            return self._respond_when_ready(head, route, request, reply, start)
         self._note_finished(head, route, start)
         return self._respond(head, request, reply)
 
-    async def _answer_when_ready(
+    async def _respond_when_ready(
         self, head: RequestHead, route: Route, request: ApiRequest, reply: Reply, start: float
     ) -> None:
         may_block = request.method == "GET" and (request.params.has("index") or request.params.has("hash"))

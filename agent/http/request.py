@@ -42,7 +42,7 @@ READ_HEADERS = (  # response headers of every cluster state read
 BODY_BYTES_MAX = 512 * 1024  # the default of kv_max_value_size; far larger than any registration
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ResponseSpec(msgspec.Struct, frozen=True):
     """The OpenAPI description of one possible response of a route.
 
     The field `shape` is the type of the JSON body, or None for plain text. The field `when` is a description of the
@@ -62,7 +62,7 @@ class Answer(msgspec.Struct, frozen=True):
         return TEXT_TYPE if self.shape is None else JSON_TYPE
 
 
-NOT_FOUND = Answer(404, when="Not found")
+NOT_FOUND = ResponseSpec(404, when="Not found")
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -81,7 +81,7 @@ class Route(msgspec.Struct, frozen=True):
     body_schema: Callable[[], Mapping[str, object]] | None = None  # for bodies that `body` cannot describe
     summary: str = ""  # this and the next three fields are for the OpenAPI document
     answer: object = None  # the JSON type of a 200; None: empty body; Never: no 200 except those in `others`
-    others: tuple[Answer, ...] = ()  # further responses, besides the errors common to all routes
+    others: tuple[ResponseSpec, ...] = ()  # further responses, besides the errors common to all routes
     headers: tuple[str, ...] = ()  # response headers, besides those implied by `query`
     make_body_file: Callable[[], IO[bytes]] | None = None  # creates the file for a body too large for memory
     admit: Callable[[ApiRequest], None] | None = None  # may raise a MeshError before the body is read

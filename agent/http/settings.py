@@ -6,7 +6,7 @@ from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import TypeAlias
 
-from agent.http.answer_heads import AnswerHeads
+from agent.http.answer_heads import ResponseHeadEncoder
 from agent.http.messages import ApiResponse
 from agent.http.params import WAIT_S_DEFAULT, WAIT_S_MAX
 from agent.http.rendering import encoded
@@ -57,7 +57,7 @@ class HttpSettings:
         return self.answer_heads.common
 
     @property
-    def answer_heads(self) -> AnswerHeads:
+    def answer_heads(self) -> ResponseHeadEncoder:
         """The encoder of status lines and headers.
 
         It adds X-Consul-Default-ACL-Policy with the policy now in effect.
@@ -66,8 +66,8 @@ class HttpSettings:
         return self._heads_by_policy[self.default_policy if current is None else current()]
 
     @cached_property
-    def _heads_by_policy(self) -> dict[str, AnswerHeads]:
-        return {policy: AnswerHeads(self._headers(policy)) for policy in (self.default_policy, "allow", "deny")}
+    def _heads_by_policy(self) -> dict[str, ResponseHeadEncoder]:
+        return {policy: ResponseHeadEncoder(self._headers(policy)) for policy in (self.default_policy, "allow", "deny")}
 
     def _headers(self, default_policy: str) -> Headers:
         headers = [("X-Consul-Default-Acl-Policy", default_policy)] if default_policy else []

@@ -174,11 +174,11 @@ class Logins:
         host, own = kubernetes_url(config), config.text("ServiceAccountJWT")
 
         def ask(path: str, body: object = None) -> Table:
-            answer = ask_address(
+            response = ask_address(
                 f"{host}{path}", timeout_s=TIMEOUT_S, trusted=config.text("CACert"), token=own, body=body
             )
             try:
-                return Table(json.loads(answer), path)
+                return Table(json.loads(response), path)
             except ValueError:
                 raise Unreachable(f"{host}{path} returned invalid JSON") from None
 

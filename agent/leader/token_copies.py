@@ -36,7 +36,7 @@ _LOG = logging.getLogger("mesh.acl")
 
 RETRY_S_MIN, RETRY_S_MAX = 0.1, 2.0
 LOOK_S = 60.0  # an arbitrary timeout: the watch requires one
-ANSWER_S = 10.0  # timeout of a token lookup; a broken connection can take longer to detect
+RESPONSE_S = 10.0  # timeout of a token lookup; a broken connection can take longer to detect
 ARRIVAL_S = 5.0  # how long to wait for a write in the primary to replicate here
 UNKNOWN_MAX = 4096  # size of the cache of secrets that the primary does not know either
 _SILENT = "it has not responded yet"
@@ -208,7 +208,7 @@ class TokenCopies:
         if self._unknown.get(secret) == index:
             raise UnknownToken
         try:
-            with trio.fail_after(ANSWER_S):
+            with trio.fail_after(RESPONSE_S):
                 await self._require_contact()
                 token = (await self._primary().read(FindAclToken(secret), ReadOptions())).value
         except MeshError as error:

@@ -24,7 +24,16 @@ from mesh.model.change import Journal
 from mesh.model.command import Command, CommandResult
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import IntentionAction
-from mesh.model.query import Answer, AnswerT, AnswerT_co, Asks, Query, ReadMeta, ReadOptions, answer_codec
+from mesh.model.query import (
+    Asks,
+    IndexedResult,
+    Query,
+    QueryResultT,
+    QueryResultT_co,
+    ReadMeta,
+    ReadOptions,
+    result_codec,
+)
 from mesh.model.replication import Batch, Cursor, HiddenRestriction, Override, PlannedChange, ReplicationMode
 from mesh.model.session import Session
 from mesh.proxy.sync_status import NodeProxies, ProxySync
@@ -76,7 +85,7 @@ OWN: Final = Principal()
 """The principal of a server that acts for itself."""
 
 
-class Call(msgspec.Struct, Generic[AnswerT_co], frozen=True, kw_only=True):
+class Call(msgspec.Struct, Generic[QueryResultT_co], frozen=True, kw_only=True):
     """The base class of RPC requests. Any server can handle a plain Call. The type argument is the response's type."""
 
     repeatable: ClassVar[bool] = True  # safe to retry if the response was lost
@@ -94,7 +103,7 @@ class Call(msgspec.Struct, Generic[AnswerT_co], frozen=True, kw_only=True):
         return OWN if isinstance(self.speaker, msgspec.UnsetType) else self.speaker
 
 
-class LeaderCall(Call[AnswerT_co], frozen=True, kw_only=True):
+class LeaderCall(Call[QueryResultT_co], frozen=True, kw_only=True):
     """The base class of RPC requests that the Raft leader handles.
 
     A server sets the `forwarded` field when it forwards the request to the leader, so that it is not forwarded again.
@@ -131,7 +140,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     start: int = 0
 
 
-class ReadAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
+class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to a ReadCall. `value` is the query's result, in bytes because its type depends on the query.
 
     For a list that is sent in parts, `value` holds the rows from position `start`, and `rest` names the next part.
@@ -143,7 +152,7 @@ class ReadAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     rest: Part | None = None
 
 
-class ReadCall(LeaderCall[ReadAnswer], frozen=True, tag="read"):
+class ReadCall(LeaderCall[ReadResponse], frozen=True, tag="read"):
     """A request to run a read query on the replicated state. `options` holds the consistency and blocking settings."""
 
     query: Query
@@ -359,7 +368,7 @@ class UsageGatherCall(LeaderCall[tuple[Note, ...]], frozen=True, tag="usage_gath
 # ---- servers
 
 
-class StatusAnswer(msgspec.Struct, frozen=True):
+class StatusResponse(msgspec.Struct, frozen=True):
     """The `host:port` addresses of the Raft leader ("" if unknown) and of the voters, and the known datacenters."""
 
     leader: str
@@ -367,11 +376,11 @@ class StatusAnswer(msgspec.Struct, frozen=True):
     datacenters: tuple[str, ...] = ()
 
 
-class StatusCall(Call[StatusAnswer], frozen=True, tag="status"):
+class StatusCall(Call[StatusResponse], frozen=True, tag="status"):
     """A request for the leader, the voters and the known datacenters."""
 
 
-class BootstrapAnswer(msgspec.Struct, frozen=True):
+class BootstrapResponse(msgspec.Struct, frozen=True):
     """A server's bootstrap status.
 
     `candidates` holds the sorted node IDs of the servers with which it would bootstrap a cluster. It is empty until all
@@ -382,7 +391,7 @@ class BootstrapAnswer(msgspec.Struct, frozen=True):
     candidates: tuple[str, ...] = ()
 
 
-class BootstrapCall(Call[BootstrapAnswer], frozen=True, tag="bootstrap"):
+class BootstrapCall(Call[BootstrapResponse], frozen=True, tag="bootstrap"):
     """A request that asks a server whether it has Raft state, and with which servers it would form a cluster."""
 
 
@@ -588,7 +597,7 @@ class KeyringCall(Call[tuple[KeyringReport, ...]], frozen=True, tag="keyring"):
 # ---- TLS between agents
 
 
-class JoinAnswer(msgspec.Struct, frozen=True):
+class JoinResponse(msgspec.Struct, frozen=True):
     """The response to a JoinCall, with the agent's certificate chain, leaf first.
 
     `proof` shows that the server also has the gossip key. If the agent used a join token, `gossip_keys` holds the
@@ -602,10 +611,10 @@ class JoinAnswer(msgspec.Struct, frozen=True):
     seeds: tuple[str, ...] = ()
 
     def __repr__(self) -> str:  # omits the keys
-        return f"JoinAnswer(seeds={self.seeds})"
+        return f"JoinResponse(seeds={self.seeds})"
 
 
-class JoinCall(LeaderCall[JoinAnswer], frozen=True, tag="join"):
+class JoinCall(LeaderCall[JoinResponse], frozen=True, tag="join"):
     """An agent's request for its own certificate. It needs no client certificate, even when mTLS is required.
 
     The agent authenticates with a join token (`token_id`, `secret`), with proof that it has the gossip key
@@ -638,14 +647,14 @@ class TrustCall(Call[AgentTrust], frozen=True, tag="trust"):
     hold_s: float = 60.0
 
 
-class MeetAnswer(msgspec.Struct, frozen=True):
+class RootExchangeResponse(msgspec.Struct, frozen=True):
     """The response to a MeetCall: the responder's agent CA roots, and whether it already had the caller's roots."""
 
     roots: tuple[str, ...]
     knows_caller: bool
 
 
-class MeetCall(LeaderCall[MeetAnswer], frozen=True, tag="meet"):
+class MeetCall(LeaderCall[RootExchangeResponse], frozen=True, tag="meet"):
     """A request from the leader of another datacenter to exchange the root certificates of the two agent CAs.
 
     `knows_called` is True if the caller already has the receiving datacenter's roots. `proof` shows that the caller has
@@ -1010,7 +1019,7 @@ def _kinds(base: type[Call[object]]) -> dict[type[Call[object]], object]:
 
 
 _KINDS = _kinds(Call)
-_ANSWERS: dict[type[Call[object]], Codec[object]] = {kind: Codec(answer) for kind, answer in _KINDS.items()}
+_RESULT_CODECS: dict[type[Call[object]], Codec[object]] = {kind: Codec(response) for kind, response in _KINDS.items()}
 
 _NOTHING = encode(None)
 
@@ -1031,23 +1040,23 @@ def is_done_once(body: bytes) -> bool:
     return not call.repeatable and not call.wait_s
 
 
-def encode_result(call: Call[AnswerT], answer: AnswerT) -> bytes:
+def encode_result(call: Call[QueryResultT], answer: QueryResultT) -> bytes:
     """Encode `answer` as the response to `call`. Raises LimitExceeded if the encoded response exceeds 64 MiB."""
-    return _ANSWERS[type(call)].encode(answer)
+    return _RESULT_CODECS[type(call)].encode(answer)
 
 
-def decode_result(call: Call[AnswerT], data: bytes) -> AnswerT:
+def decode_result(call: Call[QueryResultT], data: bytes) -> QueryResultT:
     """Decode `data` as the response to `call`. Raises ProtocolError if it is invalid or has the wrong type."""
     if _KINDS[type(call)] is type(None):
         data = _NOTHING  # some servers send an empty body for None
-    return cast(AnswerT, _ANSWERS[type(call)].decode(data))
+    return cast(QueryResultT, _RESULT_CODECS[type(call)].decode(data))
 
 
-_READ_ANSWERS: Final[Codec[ReadAnswer]] = Codec(ReadAnswer)
+_READ_RESPONSES: Final[Codec[ReadResponse]] = Codec(ReadResponse)
 
 
 def encode_read(
-    query: Asks[AnswerT],
+    query: Asks[QueryResultT],
     options: ReadOptions,
     *,
     forwarded: bool,
@@ -1065,12 +1074,12 @@ def encode_read(
     return CALLS.encode(ReadCall(cast(Query, query), options, part, forwarded=forwarded).said_by(speaker))
 
 
-def encode_answer(query: Asks[AnswerT], answer: Answer[AnswerT]) -> bytes:
+def encode_read_response(query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
     """Encode the result of `query` as an RPC response. Raises LimitExceeded if it exceeds 64 MiB."""
-    return encode(ReadAnswer(answer_codec(query).encode(answer.value), answer.meta))
+    return encode(ReadResponse(result_codec(query).encode(answer.value), answer.meta))
 
 
-def decode_answer(query: Asks[AnswerT], data: bytes) -> Answer[AnswerT]:
+def decode_read_response(query: Asks[QueryResultT], data: bytes) -> IndexedResult[QueryResultT]:
     """Decode the RPC response `data` as the result of `query`. Raises ProtocolError if the response is invalid."""
-    outer = _READ_ANSWERS.decode(data)
-    return Answer(answer_codec(query).decode(outer.value), outer.meta)
+    outer = _READ_RESPONSES.decode(data)
+    return IndexedResult(result_codec(query).decode(outer.value), outer.meta)

@@ -105,7 +105,7 @@ async def open_connection(
                 certificate = secure.server_certificate()
                 dialled.judge(certificate)
             await stream.send_all(preface(purpose))
-            await _hear_answer(stream, purpose)
+            await _receive_preface(stream, purpose)
     except (OSError, trio.TooSlowError, trio.BrokenResourceError, ssl.SSLError, MeshError) as error:
         if stream is not None:
             await close_quietly(stream)
@@ -143,14 +143,14 @@ async def _connect(address: Address) -> trio.SocketStream:
         raise
 
 
-async def _hear_answer(stream: trio.abc.Stream, purpose: Purpose) -> None:
-    answered = parse_preface(await receive_exactly(stream, PREFACE_BYTES))
-    if answered is Purpose.REFUSED:
+async def _receive_preface(stream: trio.abc.Stream, purpose: Purpose) -> None:
+    peer_purpose = parse_preface(await receive_exactly(stream, PREFACE_BYTES))
+    if peer_purpose is Purpose.REFUSED:
         size = int.from_bytes(await receive_exactly(stream, 4), "big")
         text = await receive_exactly(stream, min(size, REFUSAL_BYTES_MAX))
         raise Distrusted(f"the server rejected this agent: {text.decode(errors='replace')}")
-    if answered is not purpose:
-        raise ProtocolError(f"the server replied with connection type {answered.name} instead of {purpose.name}")
+    if peer_purpose is not purpose:
+        raise ProtocolError(f"the server replied with connection type {peer_purpose.name} instead of {purpose.name}")
 
 
 def _is_handshake_failure(error: BaseException) -> bool:

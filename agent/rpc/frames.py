@@ -36,7 +36,7 @@ _LENGTH = struct.Struct(">I")
 # batch of entries, the last of which may be such a command. A response holds at most one wire value.
 CALL_BYTES_MAX = 8 * 1024 * 1024
 RAFT_BYTES_MAX = 16 * 1024 * 1024
-ANSWER_BYTES_MAX = WIRE_BYTES_MAX + 4096
+RESPONSE_BYTES_MAX = WIRE_BYTES_MAX + 4096
 HELLO_BYTES_MAX = 1024
 REFUSAL_BYTES_MAX = 1024
 
@@ -159,7 +159,7 @@ def frame(payload: bytes) -> bytes:
 def message_frame(message: ClientMessage | ServerMessage | Hello) -> bytes:
     """Encode an RPC message as msgpack with a length prefix. Raises LimitExceeded if the message is too large."""
     payload = _ENCODE(message)
-    limit = ANSWER_BYTES_MAX if isinstance(message, Reply | Failure | Pong) else CALL_BYTES_MAX
+    limit = RESPONSE_BYTES_MAX if isinstance(message, Reply | Failure | Pong) else CALL_BYTES_MAX
     if len(payload) > limit:
         raise LimitExceeded(f"an RPC message of {len(payload)} bytes is larger than the limit of {limit}")
     return _LENGTH.pack(len(payload)) + payload

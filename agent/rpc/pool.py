@@ -28,7 +28,7 @@ from agent.rpc.connection import (
 )
 from agent.rpc.failures import failure_to_error
 from agent.rpc.frames import (
-    ANSWER_BYTES_MAX,
+    RESPONSE_BYTES_MAX,
     SERVER_MESSAGES,
     Call,
     Cancel,
@@ -149,13 +149,13 @@ class _ClientConnection:
         stream = self._connection.stream
         try:
             self._frames = FrameStream(
-                stream, frame_bytes_max=ANSWER_BYTES_MAX, buffered_bytes_max=CALLS_BUFFERED_BYTES_MAX
+                stream, frame_bytes_max=RESPONSE_BYTES_MAX, buffered_bytes_max=CALLS_BUFFERED_BYTES_MAX
             )
             self._settle()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._frames.run_writer)
                 nursery.start_soon(self._keep_alive, self._frames)
-                await self._read_answers(self._frames)
+                await self._read_responses(self._frames)
                 nursery.cancel_scope.cancel()
         except* (Unreachable, ProtocolError) as group:
             _LOG.debug("the RPC connection to %s ended: %s", self._name, leaves_of(group)[0])
@@ -180,9 +180,9 @@ class _ClientConnection:
             call.error = OutcomeUnknown(f"the connection to {self._name} broke before it answered")
             call.done.set()
 
-    async def _read_answers(self, frames: FrameStream) -> None:
+    async def _read_responses(self, frames: FrameStream) -> None:
         while (data := await frames.read(idle_s=math.inf)) is not None:
-            match SERVER_MESSAGES.decode(data, bytes_max=ANSWER_BYTES_MAX):
+            match SERVER_MESSAGES.decode(data, bytes_max=RESPONSE_BYTES_MAX):
                 case Reply(request_id, body):
                     call = self._pending.pop(request_id, None)
                     if call is not None:
@@ -315,13 +315,13 @@ class RpcPool:
         the call on the server. `is_blocking` marks a call that the server may hold open, such as a blocking query.
         """
         connection = self._with_room(address, is_blocking=is_blocking)
-        answer: bytes | None = None
+        response: bytes | None = None
         with trio.move_on_after(timeout_s):
-            answer = await connection.call(body, is_blocking=is_blocking)
-        if answer is None:
+            response = await connection.call(body, is_blocking=is_blocking)
+        if response is None:
             text = f"{join_address(address)} did not answer within {timeout_s:g} s"
             raise OutcomeUnknown(text) if connection.settled.is_set() else Unreachable(text)
-        return answer
+        return response
 
     def keep_open(self, address: Address) -> None:
         """Start to connect to a server, unless there is a connection or the last attempt just failed."""

@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from agent.rpc.calls import Part, Principal, ReadAnswer, encode_answer
+from agent.rpc.calls import Part, Principal, ReadResponse, encode_read_response
 from agent.system.shared_work import Expiring, SharedWork
 from agent.system.slices import in_a_slice, run_sliced
 from mesh.errors import LimitExceeded, NotFound, ProtocolError
-from mesh.model.query import Answer, AnswerT, Asks, ReadMeta, answer_codec
+from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadMeta, result_codec
 from mesh.model.slices import Sliced, batches, fits_one_step
 from mesh.model.transaction import ResultRow, TransactionAnswer
 from mesh.wire import WIRE_BYTES_MAX, Codec, encode
@@ -32,7 +32,7 @@ _ENCODED_BYTES_MAX = 32 * 1024 * 1024  # encoded parts that are kept for concurr
 _INLINE_BYTES_MAX = 16 * 1024  # a smaller result is decoded immediately
 _ARRAY_32: Final = struct.Struct(">BI")  # msgpack's array header: 0xdd and the length
 _ROWS_FIELD: Final = b"\x81\xa4rows"  # the start of a msgpack map whose only key is `rows`
-_ANSWERS: Final[Codec[ReadAnswer]] = Codec(ReadAnswer)
+_RESPONSES: Final[Codec[ReadResponse]] = Codec(ReadResponse)
 
 
 class _Held(NamedTuple):
@@ -73,14 +73,14 @@ class ResultSender:
         self._held: Expiring[_Held] = Expiring(kept_s=HELD_S, size_max=HELD_ROWS_MAX)  # by result ID and by `id(rows)`
         self._parts: SharedWork[tuple[bytes, int]] = SharedWork(lambda part: len(part[0]), _ENCODED_BYTES_MAX)
 
-    async def first(self, query: Asks[AnswerT], answer: Answer[AnswerT], *, in_parts: bool) -> bytes:
+    async def first(self, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT], *, in_parts: bool) -> bytes:
         """Return the RPC response for a result: its first part, or all of it unless `in_parts` is true.
 
         Raises LimitExceeded if a response would exceed 64 MiB.
         """
         rows = _rows_of(answer.value)
         if fits_one_step(rows):
-            return encode_answer(query, answer)
+            return encode_read_response(query, answer)
         if in_parts:
             return await self._part(rows, 0, answer.meta)
         value, end = await self._encode(rows, 0, WIRE_BYTES_MAX)
@@ -89,7 +89,7 @@ class ResultSender:
                 f"the result is larger than {WIRE_BYTES_MAX} bytes, which is the limit for older agents: upgrade the "
                 "agent and the servers that forward this read, or read less at a time"
             )
-        return await in_a_slice(lambda: encode(ReadAnswer(value, answer.meta)))
+        return await in_a_slice(lambda: encode(ReadResponse(value, answer.meta)))
 
     async def following(self, part: Part) -> bytes | None:
         """Return the RPC response for a later part, or None if this server does not hold the result."""
@@ -103,12 +103,12 @@ class ResultSender:
     async def _part(self, rows: Sequence[object], start: int, meta: ReadMeta, held: _Held | None = None) -> bytes:
         value, end = await self._encode(rows, start, PART_BYTES)
         if end == len(rows):
-            return encode(ReadAnswer(value, meta, start))
+            return encode(ReadResponse(value, meta, start))
         if held is None:
             held = self._held.get(id(rows)) or _Held(secrets.token_bytes(16), rows)
             for key in (id(rows), held.result_id):
                 self._held.put(key, held, max(len(rows), _HELD_ROWS_MIN) // 2)
-        return encode(ReadAnswer(value, meta, start, Part(held.result_id, end)))
+        return encode(ReadResponse(value, meta, start, Part(held.result_id, end)))
 
     def _encode(self, rows: Sequence[object], start: int, bytes_min: int) -> Awaitable[tuple[bytes, int]]:
         key = id(rows), start, bytes_min
@@ -127,18 +127,18 @@ class ResultReceiver:
         self._values: SharedWork[Any] = SharedWork()
 
     async def read(
-        self, query: Asks[AnswerT], speaker: Principal, send: Callable[[Part], Awaitable[bytes]]
-    ) -> Answer[AnswerT]:
+        self, query: Asks[QueryResultT], speaker: Principal, send: Callable[[Part], Awaitable[bytes]]
+    ) -> IndexedResult[QueryResultT]:
         """Read a result. The function `send` makes the read call for one part, as `speaker`, and returns the response.
 
         Raises LimitExceeded if the servers lose the result three times, and passes on the errors of `send`.
         """
         for _ in range(ATTEMPTS_MAX):
-            first = _ANSWERS.decode(await send(Part()))
+            first = _RESPONSES.decode(await send(Part()))
             if first.rest is None and len(first.value) <= _INLINE_BYTES_MAX:
-                return Answer(answer_codec(query).decode(first.value), first.meta)
+                return IndexedResult(result_codec(query).decode(first.value), first.meta)
             try:
-                return Answer(await self._shared(query, speaker, first, send), first.meta)
+                return IndexedResult(await self._shared(query, speaker, first, send), first.meta)
             except NotFound:
                 continue
         raise LimitExceeded(
@@ -147,13 +147,13 @@ class ResultReceiver:
         )
 
     def _shared(
-        self, query: Asks[object], speaker: Principal, first: ReadAnswer, send: Callable[[Part], Awaitable[bytes]]
+        self, query: Asks[object], speaker: Principal, first: ReadResponse, send: Callable[[Part], Awaitable[bytes]]
     ) -> Awaitable[Any]:
         key = (encode(query), first.value) if first.rest is None else (first.rest, speaker)
-        return self._values.result(key, lambda: _received(answer_codec(query), first, send))
+        return self._values.result(key, lambda: _received(result_codec(query), first, send))
 
 
-async def _received(codec: Codec[Any], first: ReadAnswer, send: Callable[[Part], Awaitable[bytes]]) -> object:
+async def _received(codec: Codec[Any], first: ReadResponse, send: Callable[[Part], Awaitable[bytes]]) -> object:
     value = await in_a_slice(lambda: codec.decode(first.value))
     if first.rest is None:
         return value
@@ -162,7 +162,7 @@ async def _received(codec: Codec[Any], first: ReadAnswer, send: Callable[[Part],
     while part.rest is not None:
         if part.rest.start != len(rows):
             raise ProtocolError(f"the next part of a result starts at row {part.rest.start}, not at row {len(rows)}")
-        part = _ANSWERS.decode(await send(part.rest))
+        part = _RESPONSES.decode(await send(part.rest))
         if part.start != len(rows):  # an older server took over, and ran the query again
             raise not_held()
         rows += _rows_of(await in_a_slice(partial(codec.decode, part.value)))

@@ -58,7 +58,7 @@ PINGS_PER_S = 50  # the rate of keepalive pings that the server asks all its cli
 DRAIN_POLL_S = 0.02
 RETURN_S = 0.5  # grace period when mTLS becomes required: writes finish, blocking queries are retried
 SERVER_IDLE_MAX_S = 60.0  # clients ping at least every 25 s, so a connection this idle is dead
-ANSWERS_BUFFERED_BYTES_MAX = 1024 * 1024
+RESPONSES_BUFFERED_BYTES_MAX = 1024 * 1024
 UNFINISHED_BYTES_MAX = 64 * 1024 * 1024  # budget for the incomplete frames of all calls; Raft has one of the same size
 
 
@@ -290,7 +290,7 @@ class RpcServer:
         frames = FrameStream(
             stream,
             frame_bytes_max=CALL_BYTES_MAX,
-            buffered_bytes_max=ANSWERS_BUFFERED_BYTES_MAX,
+            buffered_bytes_max=RESPONSES_BUFFERED_BYTES_MAX,
             unfinished=self._unfinished,
             gate=REQUESTS,
         )
@@ -453,31 +453,31 @@ class _ServerConnection:
             return
         scope = trio.CancelScope()
         self._open_calls[request_id] = scope, call.body
-        nursery.start_soon(self._answer, call, scope)
+        nursery.start_soon(self._handle_call, call, scope)
 
-    async def _answer(self, call: Call, scope: trio.CancelScope) -> None:
-        answer: bytes | None = None
+    async def _handle_call(self, call: Call, scope: trio.CancelScope) -> None:
+        response: bytes | None = None
         try:
             with scope:
                 await REQUESTS.enter()
                 try:
                     body = await self._handler(call.body, self._caller)
-                    answer = message_frame(Reply(call.request_id, body))
+                    response = message_frame(Reply(call.request_id, body))
                 except MeshError as error:
                     self._counters["calls_failed"] += 1
-                    answer = message_frame(error_to_failure(call.request_id, error))
+                    response = message_frame(error_to_failure(call.request_id, error))
                 except Exception:
                     self._counters["calls_crashed"] += 1
                     _LOG.exception("a call from %s failed", self._peer)
                     text = "internal error; the server's log has the details"
-                    answer = message_frame(error_to_failure(call.request_id, MeshError(text)))
+                    response = message_frame(error_to_failure(call.request_id, MeshError(text)))
         finally:
             del self._open_calls[call.request_id]
         if scope.cancelled_caught and self.is_draining:
             unknown = OutcomeUnknown("the server stopped before it could answer")
-            answer = message_frame(error_to_failure(call.request_id, unknown))
-        if answer is not None:
-            await self._frames.write(answer)
+            response = message_frame(error_to_failure(call.request_id, unknown))
+        if response is not None:
+            await self._frames.write(response)
 
 
 def _peer_host(stream: trio.SocketStream) -> str:

@@ -295,8 +295,8 @@ def _require_small_chains(written: Iterable[Key], stored: Entries, wanted: Entri
 async def stored_entries(backend: Backend, options: ReadOptions | None = None) -> dict[Key, ConfigEntry]:
     """Read all config entries and resources that affect traffic."""
     kinds = (*_KINDS, "mesh", JWT_PROVIDER, RESOURCE)
-    answers = [await backend.read(ListConfigEntries(kind), options or ReadOptions()) for kind in kinds]
-    return by_name(entry for answer in answers for entry in answer.value)
+    results = [await backend.read(ListConfigEntries(kind), options or ReadOptions()) for kind in kinds]
+    return by_name(entry for result in results for entry in result.value)
 
 
 async def read_qualified_homes(backend: Backend) -> Homes:

@@ -23,9 +23,8 @@ from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import query_label, remote_label, split_label
 from mesh.model.query import (
-    Answer,
-    AnswerT,
     Asks,
+    IndexedResult,
     ListConfigEntries,
     ListImportedHealth,
     ListIntentions,
@@ -34,6 +33,7 @@ from mesh.model.query import (
     ListServiceHealth,
     ListVirtualIps,
     MatchIntentions,
+    QueryResultT,
     ReadMeta,
     ReadOptions,
     ResolvePreparedQuery,
@@ -48,7 +48,7 @@ from mesh.wire import encode
 _ENTRIES_USER = ""  # the user of the entries that all sidecars need: no sidecar has an empty ID
 _ENTRY_QUERIES = (ListConfigEntries, ListScopedEntries)
 _RULE_QUERIES = (*_ENTRY_QUERIES, MatchIntentions, ListIntentions, ListRemoteClusters)
-_IN_CHAINS: Answer[object] = Answer((), ReadMeta(1))
+_IN_CHAINS: IndexedResult[object] = IndexedResult((), ReadMeta(1))
 
 MESH_SERVICES = ListVirtualIps(with_addresses=True)
 
@@ -67,7 +67,7 @@ class _Watch:
         self.query = query
         self.users: set[str] = set()
         self.end: Callable[[], None] = _nothing
-        self.answer: Answer[object] | None = None
+        self.answer: IndexedResult[object] | None = None
         self.index = 0  # of the latest result, which `answer` is not if the value is unchanged
 
 
@@ -132,11 +132,11 @@ class ClusterFacts:
         self._to_read = trio.Event()
         self._watches: dict[bytes, _Watch] = {}
         self._needs: dict[str, frozenset[bytes]] = {}  # by sidecar
-        self._unanswered: set[bytes] = set()
+        self._without_result: set[bytes] = set()
         self._changed: dict[bytes, None] = {}  # queries whose result may have changed
         self._told = trio.Event()  # set when `_changed` may have new keys
         self._asking = 0  # number of polling tasks without a first result
-        self._answered = trio.Event()  # set when one of those tasks gets its result
+        self._first_result = trio.Event()  # set when one of those tasks gets its result
 
     def follow_entries(self, *, wanted: bool) -> None:
         """Start or stop following the config entries that all sidecars need."""
@@ -160,7 +160,7 @@ class ClusterFacts:
             if watch is None:
                 watch = self._watches[key] = _Watch(wanted[key])
                 if not self._is_idle(watch):
-                    self._unanswered.add(key)
+                    self._without_result.add(key)
                     new[key] = None
             watch.users.add(proxy_id)
         if proxy_id == _ENTRIES_USER:
@@ -174,7 +174,7 @@ class ClusterFacts:
             if not watch.users:
                 watch.end()
                 del self._watches[key]
-                self._unanswered.discard(key)
+                self._without_result.discard(key)
                 self._arrived.discard(key)
                 if isinstance(watch.query, ListServiceHealth):
                     self.chains.forget(watch.query.service)
@@ -193,7 +193,7 @@ class ClusterFacts:
         """Stop all watches and drop their results. The chains are kept."""
         for watch in self._watches.values():
             watch.end()
-        for table in (self._watches, self._needs, self._unanswered, self._changed, self._results, self._arrived):
+        for table in (self._watches, self._needs, self._without_result, self._changed, self._results, self._arrived):
             table.clear()
         self._interrupted.clear()
         self._has_entries = self._is_reading = False
@@ -201,11 +201,11 @@ class ClusterFacts:
     @property
     def complete(self) -> bool:
         """True if every query has a result."""
-        return not self._unanswered
+        return not self._without_result
 
     def waiting(self) -> set[str]:
         """Return the users that follow a query whose first result has not arrived."""
-        keys = itertools.chain(self._unanswered, filter(self._watches.__contains__, self._moved))
+        keys = itertools.chain(self._without_result, filter(self._watches.__contains__, self._moved))
         return {user for key in keys for user in self._watches[key].users}
 
     @property
@@ -213,20 +213,20 @@ class ClusterFacts:
         """True once `chains` has the config entries that all sidecars need."""
         return self._has_entries
 
-    def answer(self, query: Asks[AnswerT]) -> Answer[AnswerT] | None:
+    def answer(self, query: Asks[QueryResultT]) -> IndexedResult[QueryResultT] | None:
         """Return the query's result, as the same object until it changes, or None if it has not arrived.
 
         For a scope, the result is empty and only shows that the scope's entries are in `chains`.
         """
         if isinstance(query, ListScopedEntries):
-            return cast("Answer[AnswerT]", _IN_CHAINS) if self._is_in_chains(encode(query)) else None
+            return cast("IndexedResult[QueryResultT]", _IN_CHAINS) if self._is_in_chains(encode(query)) else None
         watch = self._watches.get(encode(query))
-        return None if watch is None else cast("Answer[AnswerT] | None", watch.answer)
+        return None if watch is None else cast("IndexedResult[QueryResultT] | None", watch.answer)
 
-    def value(self, query: Asks[AnswerT], otherwise: AnswerT) -> AnswerT:
+    def value(self, query: Asks[QueryResultT], otherwise: QueryResultT) -> QueryResultT:
         """Return the value of the query's result, or `otherwise` if the result has not arrived."""
-        answer = self.answer(query)
-        return otherwise if answer is None else answer.value
+        result = self.answer(query)
+        return otherwise if result is None else result.value
 
     def instances(self, service: str) -> tuple[ServiceHealth, ...]:
         """Return `value(health_of(service), ())`, fast enough for the thousands of backends of a gateway."""
@@ -291,19 +291,19 @@ class ClusterFacts:
                     self._look(key, nursery)
                     await turn.share()
                     while self._asking >= ASKED_AT_ONCE:
-                        self._answered = trio.Event()
-                        await self._answered.wait()
+                        self._first_result = trio.Event()
+                        await self._first_result.wait()
 
     def _look(self, key: bytes, nursery: trio.Nursery) -> None:
         watch = self._watches.get(key)
         if watch is not None and not self._is_idle(watch):
             watch.end()
             is_stored = not isinstance(watch.query, AskDatacenters)
-            answer = self._backend.read_at_once(watch.query, ReadOptions()) if is_stored else None
+            result = self._backend.read_at_once(watch.query, ReadOptions()) if is_stored else None
             if (
-                answer is None
-                or (not answer.value and self._awaits_import(watch))
-                or not self._take(key, watch, answer)
+                result is None
+                or (not result.value and self._awaits_import(watch))
+                or not self._take(key, watch, result)
             ):
                 self._begin(key, watch, nursery)
 
@@ -316,19 +316,19 @@ class ClusterFacts:
         """Start a task that polls the query until the backend can report changes itself."""
         scope = trio.CancelScope()
         watch.end = scope.cancel
-        is_answered = False
+        got_result = False
         self._asking += 1
 
         def answered() -> None:
-            nonlocal is_answered
-            if not is_answered:
-                is_answered = True
+            nonlocal got_result
+            if not got_result:
+                got_result = True
                 self._asking -= 1
-                self._answered.set()
+                self._first_result.set()
 
-        def deliver(answer: Answer[object]) -> None:
+        def deliver(result: IndexedResult[object]) -> None:
             answered()
-            if not scope.cancel_called and self._take(key, watch, answer):
+            if not scope.cancel_called and self._take(key, watch, result):
                 scope.cancel()
 
         def contact(*, reached: bool) -> None:
@@ -340,7 +340,7 @@ class ClusterFacts:
                     self._interrupt(key, watch)
 
         async def ask() -> None:
-            read: Callable[[ReadOptions], Awaitable[Answer[object]]] = partial(self._backend.read, watch.query)
+            read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]] = partial(self._backend.read, watch.query)
             if isinstance(watch.query, REMOTE_QUERIES):
                 has_result = watch.answer is not None
                 on_wait = answered if self._awaits_import(watch) else None  # other queries must not wait for an import
@@ -356,39 +356,39 @@ class ClusterFacts:
         nursery.start_soon(ask)
 
     async def _read_as_new(
-        self, read: Callable[[ReadOptions], Awaitable[Answer[object]]], options: ReadOptions
-    ) -> Answer[object]:
-        answer = await read(options)
-        if options.consistency == "stale" and answer.meta.index:
-            self._rule_index.require_as_new(answer.meta)
-        return answer
+        self, read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]], options: ReadOptions
+    ) -> IndexedResult[object]:
+        result = await read(options)
+        if options.consistency == "stale" and result.meta.index:
+            self._rule_index.require_as_new(result.meta)
+        return result
 
-    def _take(self, key: bytes, watch: _Watch, answer: Answer[object]) -> bool:
+    def _take(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> bool:
         """Store a query's result. Return whether the backend will report the next change."""
 
         def changed() -> None:
             self._changed[key] = None
             self._told.set()
 
-        is_stored = answer.meta.index and not isinstance(watch.query, AskDatacenters)
-        end = self._backend.tell_change(watch.query, answer.meta.index, changed) if is_stored else None
+        is_stored = result.meta.index and not isinstance(watch.query, AskDatacenters)
+        end = self._backend.tell_change(watch.query, result.meta.index, changed) if is_stored else None
         if end is not None:
             watch.end = end
-        if isinstance(watch.query, _RULE_QUERIES) and answer.meta.index:
-            self._rule_index.note(answer.meta, watch.index)
-            watch.index = answer.meta.index
+        if isinstance(watch.query, _RULE_QUERIES) and result.meta.index:
+            self._rule_index.note(result.meta, watch.index)
+            watch.index = result.meta.index
         if isinstance(watch.query, _ENTRY_QUERIES):
-            self._receive_entries(key, watch, answer)
-        elif watch.answer is None or watch.answer.value != answer.value:
-            watch.answer = answer
-            self._unanswered.discard(key)
+            self._receive_entries(key, watch, result)
+        elif watch.answer is None or watch.answer.value != result.value:
+            watch.answer = result
+            self._without_result.discard(key)
             if isinstance(watch.query, ListServiceHealth) and watch.query.connect and self._has_moved(watch.query):
                 if self._batch_moves:
                     self._moved.add(key)
                     self._to_read.set()
                 else:
                     self._take_homes()
-            self._take_input(watch.query, answer.value)
+            self._take_input(watch.query, result.value)
             self._on_news(watch.query, watch.users)
         return end is not None
 
@@ -413,18 +413,18 @@ class ClusterFacts:
 
     def _is_in_chains(self, key: bytes) -> bool:
         """Return whether `chains` has the entries of the scope with this query key."""
-        return self._has_entries and (self._by_kind or (key in self._watches and key not in self._unanswered))
+        return self._has_entries and (self._by_kind or (key in self._watches and key not in self._without_result))
 
-    def _receive_entries(self, key: bytes, watch: _Watch, answer: Answer[object]) -> None:
+    def _receive_entries(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> None:
         """Store a result for `_take_entries`. The results of one write must reach `chains` together."""
         self._resume(key)
         if watch.answer is None:
             self._arrived.add(key)
-        elif watch.answer.value == answer.value:
+        elif watch.answer.value == result.value:
             return
-        watch.answer = answer
-        if answer.value:
-            self._results[key] = cast(tuple[ConfigEntry, ...], answer.value)
+        watch.answer = result
+        if result.value:
+            self._results[key] = cast(tuple[ConfigEntry, ...], result.value)
         else:
             self._results.pop(key, None)
         self._to_read.set()
@@ -451,15 +451,15 @@ class ClusterFacts:
         for key in self._changed:
             watch = self._watches.get(key)
             if watch is not None and isinstance(watch.query, _ENTRY_QUERIES) and watch.answer is not None:
-                answer = self._backend.read_at_once(cast(Asks[object], watch.query), ReadOptions())
-                if answer is not None:
-                    self._receive_entries(key, watch, answer)
+                result = self._backend.read_at_once(cast(Asks[object], watch.query), ReadOptions())
+                if result is not None:
+                    self._receive_entries(key, watch, result)
 
     async def _take_entries(self) -> None:
         """Update `chains` after each batch of results, until cancelled. A thread translates large batches."""
         while True:
             await self._to_read.wait()
-            if self._moved and len(self._unanswered) > ASKED_AT_ONCE:
+            if self._moved and len(self._without_result) > ASKED_AT_ONCE:
                 await trio.sleep(_MOVES_PAUSE_S)
             self._catch_up()
             self._to_read = trio.Event()
@@ -482,14 +482,14 @@ class ClusterFacts:
             self._moved.clear()
             arrived = [self._watches[key] for key in self._arrived]
             sidecars = set(self._needs) if not self._has_entries else {user for one in arrived for user in one.users}
-            self._unanswered -= self._arrived
+            self._without_result -= self._arrived
             self._arrived.clear()
             self._entries, self._has_entries, self._is_reading = entries, True, False
             self._on_entries(outdated._replace(sidecars=frozenset(sidecars - {_ENTRIES_USER})))
 
     def _has_first_results(self) -> bool:
         """Return whether every entry query has a result. Until then, `chains` keeps the entries that it has."""
-        waiting = (self._watches[key].query for key in self._unanswered - self._arrived)
+        waiting = (self._watches[key].query for key in self._without_result - self._arrived)
         return _ENTRIES_USER in self._needs and not any(isinstance(query, _ENTRY_QUERIES) for query in waiting)
 
     def _take_homes(self) -> None:
@@ -526,9 +526,9 @@ class ClusterFacts:
                 watch.end()
                 watch.answer = None
                 if by_kind:
-                    self._unanswered.discard(key)
+                    self._without_result.discard(key)
                 else:
-                    self._unanswered.add(key)
+                    self._without_result.add(key)
                     self._changed[key] = None
         self.follow_entries(wanted=wanted)
 

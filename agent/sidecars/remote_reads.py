@@ -15,8 +15,8 @@ from mesh.errors import MeshError, PermissionDenied
 from mesh.model.destinations import remote_label
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.query import (
-    Answer,
     Asks,
+    IndexedResult,
     ListImportedHealth,
     ListImportedServices,
     ListMeshGateways,
@@ -88,27 +88,27 @@ class RemoteRead:
         self._rng = rng
         self._has_result = has_result
 
-    async def __call__(self, options: ReadOptions) -> Answer[object]:
-        while (answer := await self._attempt(options)) is None:
+    async def __call__(self, options: ReadOptions) -> IndexedResult[object]:
+        while (result := await self._attempt(options)) is None:
             if not self._has_result:
-                answer = Answer((), ReadMeta(0))
+                result = IndexedResult((), ReadMeta(0))
                 break
             await trio.sleep(with_jitter(POLL_S, self._rng))
-        if self._on_wait is not None and not self._has_result and not answer.value and answer.meta.index:
+        if self._on_wait is not None and not self._has_result and not result.value and result.meta.index:
             self._on_wait()
             with trio.move_on_after(IMPORT_WAIT_S):
-                answer = await self._attempt(replace(options, min_index=answer.meta.index)) or answer
+                result = await self._attempt(replace(options, min_index=result.meta.index)) or result
         self._has_result = True
-        return answer
+        return result
 
-    async def _attempt(self, options: ReadOptions) -> Answer[object] | None:
+    async def _attempt(self, options: ReadOptions) -> IndexedResult[object] | None:
         """Return the query's result, or None if the servers reject it."""
         try:
             if not isinstance(self._query, AskDatacenters):
                 return await self._backend.read(self._query, options)
             if self._has_result:
                 await trio.sleep(with_jitter(POLL_S, self._rng))
-            return Answer(await self._backend.datacenters(), ReadMeta(1))
+            return IndexedResult(await self._backend.datacenters(), ReadMeta(1))
         except MeshError as error:
             if not (is_unknown_to_server(error) or isinstance(error, PermissionDenied)):
                 raise

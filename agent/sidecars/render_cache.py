@@ -116,8 +116,8 @@ class CachedRenderer:
         """
         chains = self._cluster.chains
         queries = list(sidecar.queries(chains))
-        answers = [self._cluster.answer(query) for query in queries]
-        missing = [query for query, answer in zip(queries, answers, strict=True) if answer is None]
+        read_results = [self._cluster.answer(query) for query in queries]
+        missing = [query for query, read_result in zip(queries, read_results, strict=True) if read_result is None]
         lacks_only_imports = accepted is not None and all(isinstance(one, ListImportedHealth) for one in missing)
         if (missing and not lacks_only_imports) or not self._cluster.has_entries:
             return None  # without its rules, the sidecar would deny or allow every caller
@@ -129,7 +129,7 @@ class CachedRenderer:
         entries = self._entries_of(sidecar, former.providers)
         # The addresses change with every pod of a cluster, and `sidecar` has those that concern it.
         addresses, assigned = self._cluster.answer(MESH_SERVICES), self._cluster.mesh_services().assigned
-        results = (assigned if one is addresses else one for one in answers)
+        results = (assigned if one is addresses else one for one in read_results)
         own = self.host, self._acls_enforced(), sidecar, leaf, roots, credentials
         sources = (*own, *results, *entries, *self._keys(former))
         # Identical inputs give the same configuration. Most changes do not affect most sidecars.

@@ -12,7 +12,7 @@ from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError, MeshError
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import Answer, Asks, ListScopedEntries, ReadMeta, ReadOptions
+from mesh.model.query import Asks, IndexedResult, ListScopedEntries, ReadMeta, ReadOptions
 from mesh.model.scopes import service_scope
 from mesh.resources.names import Homes
 from mesh.traffic.effective import Entries, TrafficConfig
@@ -20,7 +20,7 @@ from mesh.traffic.graph import by_name
 
 ChainT = TypeVar("ChainT")
 _Query = Asks[tuple[ConfigEntry, ...]]
-_Results = dict[_Query, Answer[tuple[ConfigEntry, ...]]]
+_Results = dict[_Query, IndexedResult[tuple[ConfigEntry, ...]]]
 
 ATTEMPTS_MAX = 3  # to read all scopes with no write between the reads
 
@@ -39,7 +39,7 @@ async def compile_in_scopes(
         is_whole = results is None
         if results is None:
             results = {query: await backend.read(query, options) for query in ENTRIES_BY_KIND}
-        stored = by_name(merged(answer.value for answer in results.values()))
+        stored = by_name(merged(result.value for result in results.values()))
         config = await computed(stored, partial(config_compiler.compile, stored, homes))
         outcome: ChainT | ConfigError
         try:
@@ -53,7 +53,7 @@ async def compile_in_scopes(
         elif isinstance(outcome, ConfigError):
             raise outcome
         else:
-            return outcome, config.entries, {query: answer.meta for query, answer in results.items()}
+            return outcome, config.entries, {query: result.meta for query, result in results.items()}
 
 
 async def _read_scopes(backend: Backend, scopes: list[_Query], options: ReadOptions) -> _Results | None:
@@ -65,6 +65,6 @@ async def _read_scopes(backend: Backend, scopes: list[_Query], options: ReadOpti
             if is_unknown_to_server(error):
                 return None
             raise
-        if len({answer.meta.index for answer in results.values()}) == 1:  # all scopes share the table's index
+        if len({result.meta.index for result in results.values()}) == 1:  # all scopes share the table's index
             return results
     return None

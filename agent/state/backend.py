@@ -9,7 +9,7 @@ from typing import Protocol
 from mesh.errors import MeshError
 from mesh.model.ca import IssuedLeaf
 from mesh.model.command import Command, CommandResult
-from mesh.model.query import Answer, AnswerT, Asks, ReadOptions
+from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadOptions
 from mesh.model.session import Session
 
 
@@ -46,7 +46,7 @@ class Backend(Protocol):
         """
         ...
 
-    async def read(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT]:
+    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the consistency mode in `options`, as a blocking query if `options.min_index` > 0.
 
         Raises Unreachable if no server responds. In the modes `default` and `consistent`, raises NoLeader if the
@@ -54,7 +54,7 @@ class Backend(Protocol):
         """
         ...
 
-    def read_at_once(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT] | None:
+    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return a query's result immediately if this agent's local state can serve it.
 
         Otherwise return None; the caller must then await `read`.

@@ -11,7 +11,7 @@ import trio
 from agent.state.backend import Backend
 from agent.system.backoff import Backoff
 from mesh.errors import MeshError, NoLeader
-from mesh.model.query import Answer, AnswerT, Asks, Consistency, ReadOptions, StandingRead
+from mesh.model.query import Asks, Consistency, IndexedResult, QueryResultT, ReadOptions, StandingRead
 
 _LOG = logging.getLogger("mesh.follow")
 
@@ -30,8 +30,8 @@ class Contact(Protocol):
 
 async def follow(
     backend: Backend,
-    query: Asks[AnswerT],
-    deliver: Callable[[Answer[AnswerT]], None],
+    query: Asks[QueryResultT],
+    deliver: Callable[[IndexedResult[QueryResultT]], None],
     *,
     rng: random.Random,
     contact: Contact = lambda *, reached: None,
@@ -48,8 +48,8 @@ async def follow(
 
 
 async def follow_reads(
-    read: Callable[[ReadOptions], Awaitable[Answer[AnswerT]]],
-    deliver: Callable[[Answer[AnswerT]], None],
+    read: Callable[[ReadOptions], Awaitable[IndexedResult[QueryResultT]]],
+    deliver: Callable[[IndexedResult[QueryResultT]], None],
     *,
     name: str,
     rng: random.Random,
@@ -61,14 +61,14 @@ async def follow_reads(
     `name` is the query's name for log messages.
     """
     index, backoff = 0, Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, rng)
-    known: Answer[AnswerT] | None = None
+    known: IndexedResult[QueryResultT] | None = None
     stale = False
     while True:
         consistency: Consistency = "stale" if stale else "default"
         options = StandingRead(index, WAIT_S, consistency, for_sidecars=for_sidecars)
         started = trio.current_time()
         try:
-            answer = await read(options)
+            result = await read(options)
         except MeshError as error:
             contact(reached=False)
             stale = not stale and index == 0 and isinstance(error, NoLeader)  # in turn, since a leader may be back
@@ -87,11 +87,11 @@ async def follow_reads(
         contact(reached=True)
         backoff.reset()
         stale = False
-        if answer.meta.index < index:
+        if result.meta.index < index:
             index = 0  # the index went backwards (a snapshot was restored), so deliver the result
         # Compare values too: servers that restarted without their data may have reached the same index.
-        if answer.meta.index != index or known is None or answer.value != known.value:
-            index, known = answer.meta.index, answer
-            deliver(answer)
+        if result.meta.index != index or known is None or result.value != known.value:
+            index, known = result.meta.index, result
+            deliver(result)
         elif trio.current_time() - started < _BUSY_S:
             await trio.sleep(_BUSY_S)

@@ -19,17 +19,17 @@ from mesh.errors import UnknownToken
 from mesh.gateways.resource_access import require_redirects, without_resources
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntrySet, EntriesApply, Transaction
 from mesh.model.query import (
-    Answer,
-    AnswerT,
     Asks,
     GetAclMode,
     GetCaRoots,
     GetCatalogSummary,
+    IndexedResult,
     ListKv,
     ListKvKeys,
     ListServiceHealth,
     ListServiceNodes,
     ListServices,
+    QueryResultT,
 )
 from mesh.model.slices import Sliced
 from mesh.state import queries
@@ -184,7 +184,9 @@ class Guard:
             rights.require("key", "list", query.prefix)
         answers.require_read(rights, query)
 
-    def seen(self, rights: Rights, query: Asks[AnswerT], answer: Answer[AnswerT]) -> Answer[AnswerT]:
+    def seen(
+        self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]
+    ) -> IndexedResult[QueryResultT]:
         """Return the query result `answer` without the items that the caller's permissions do not allow it to read.
 
         Raises PermissionDenied if the caller may not run the query at all.
@@ -205,11 +207,13 @@ class Guard:
             is_less = self._visible(rights, whole, rows) is not rows
         return _reduced(answer, kept, is_less=is_less)
 
-    def is_slow(self, rights: Rights, query: Asks[AnswerT], answer: Answer[AnswerT]) -> bool:
+    def is_slow(self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]) -> bool:
         """Return True if `seen` would take too long for the event loop, so that `seen_in_slices` must be used."""
         return rights is not ALL_RIGHTS and sliced_answers.is_large(self._store, rights, query, answer.value)
 
-    async def seen_in_slices(self, rights: Rights, query: Asks[AnswerT], answer: Answer[AnswerT]) -> Answer[AnswerT]:
+    async def seen_in_slices(
+        self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]
+    ) -> IndexedResult[QueryResultT]:
         """Return the result of `seen`. A large result is filtered in slices, once for all callers with these rights."""
         if not self.is_slow(rights, query, answer):
             return self.seen(rights, query, answer)
@@ -222,7 +226,9 @@ class Guard:
         )
         return _reduced(answer, kept, is_less=is_less)
 
-    def seen_in_steps(self, rights: Rights, query: Asks[AnswerT], answer: Answer[AnswerT]) -> Sliced[Answer[AnswerT]]:
+    def seen_in_steps(
+        self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]
+    ) -> Sliced[IndexedResult[QueryResultT]]:
         """Return the result of `seen`, in steps if it is large, for a caller that is itself a sliced computation."""
         if not self.is_slow(rights, query, answer):
             return self.seen(rights, query, answer)
@@ -230,7 +236,7 @@ class Guard:
         kept, is_less = yield from sliced_answers.seen(self._store, rights, query, answer.value)
         return _reduced(answer, kept, is_less=is_less)
 
-    def _visible(self, rights: Rights, query: Asks[AnswerT], value: AnswerT) -> AnswerT:
+    def _visible(self, rights: Rights, query: Asks[QueryResultT], value: QueryResultT) -> QueryResultT:
         """Return the part of the query result `value` that the caller may read.
 
         If nothing is filtered out, `value` itself is returned rather than a copy.
@@ -244,10 +250,10 @@ class Guard:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
             known = self._seen[key] = (value, rights, answers.seen(self._store, rights, query, value))
-        return cast(AnswerT, known[2])
+        return cast(QueryResultT, known[2])
 
 
-def _reduced(answer: Answer[AnswerT], kept: AnswerT, *, is_less: bool) -> Answer[AnswerT]:
-    if kept is answer.value and not is_less:
-        return answer
-    return Answer(kept, replace(answer.meta, is_less=is_less))
+def _reduced(result: IndexedResult[QueryResultT], kept: QueryResultT, *, is_less: bool) -> IndexedResult[QueryResultT]:
+    if kept is result.value and not is_less:
+        return result
+    return IndexedResult(kept, replace(result.meta, is_less=is_less))

@@ -16,14 +16,14 @@ from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
 from mesh.errors import MeshError, NoLeader
 from mesh.model.intention import IntentionAction
-from mesh.model.query import Answer, GetCaRoots, GetIntentionDefault, ReadOptions
+from mesh.model.query import GetCaRoots, GetIntentionDefault, IndexedResult, ReadOptions
 
 _LOG = logging.getLogger("mesh.agent")
 
 FIRST_POLICY_S = 5.0  # a request waits this long for a new cluster's first leader to store the policy
 OLDER_SERVERS_POLL_S = 3.0  # how soon an agent notices that its servers were upgraded
 
-_Answer: TypeAlias = Answer[IntentionAction | None]
+_Result: TypeAlias = IndexedResult[IntentionAction | None]
 DefaultAllow: TypeAlias = bool | Callable[[], Awaitable[bool]]
 """The default for calls that match no intention (True allows them), or a function that looks it up."""
 
@@ -86,14 +86,16 @@ class IntentionDefault:
         """Watch the cluster's default intention policy with blocking queries, and save each change, until cancelled."""
         await follow_reads(self._read_here, self._receive, name=GetIntentionDefault.__name__, rng=self._rng)
 
-    async def _read_here(self, options: ReadOptions) -> _Answer:
-        answer = await _read(self._backend, options, older="allow")
-        if answer.value == "allow" and self._stored == "deny" and not answer.meta.known_leader:
-            return Answer("deny", answer.meta)  # only a leader can lift it: another server's state may predate the deny
-        return answer
+    async def _read_here(self, options: ReadOptions) -> _Result:
+        result = await _read(self._backend, options, older="allow")
+        if result.value == "allow" and self._stored == "deny" and not result.meta.known_leader:
+            return IndexedResult(
+                "deny", result.meta
+            )  # only a leader can lift it: another server's state may predate the deny
+        return result
 
-    def _receive(self, answer: _Answer) -> None:
-        policy = answer.value
+    def _receive(self, result: _Result) -> None:
+        policy = result.value
         if policy is None or policy == self.of_cluster:
             return
         self.of_cluster = policy
@@ -124,7 +126,7 @@ class IntentionDefault:
             return "deny"
 
 
-async def _read(backend: Backend, options: ReadOptions, *, older: IntentionAction) -> _Answer:
+async def _read(backend: Backend, options: ReadOptions, *, older: IntentionAction) -> _Result:
     """Read the cluster's default intention policy from a server.
 
     If the server's version is too old to store a policy, return the fallback policy `older` with `known_leader` set to
@@ -137,13 +139,13 @@ async def _read(backend: Backend, options: ReadOptions, *, older: IntentionActio
             raise
         # Every release serves the roots. A response shows that this server belongs to a working cluster.
         roots = await backend.read(GetCaRoots(), replace(options, wait_s=min(options.wait_s, OLDER_SERVERS_POLL_S)))
-        return Answer(older if roots.value.roots else None, replace(roots.meta, known_leader=False))
+        return IndexedResult(older if roots.value.roots else None, replace(roots.meta, known_leader=False))
 
 
-async def _read_once(read: Callable[[ReadOptions], Awaitable[_Answer]]) -> _Answer:
-    answer = await read(ReadOptions())
-    if answer.value is None:
-        answer = await read(ReadOptions(answer.meta.index, wait_s=FIRST_POLICY_S))
-    if answer.value is None:
+async def _read_once(read: Callable[[ReadOptions], Awaitable[_Result]]) -> _Result:
+    result = await read(ReadOptions())
+    if result.value is None:
+        result = await read(ReadOptions(result.meta.index, wait_s=FIRST_POLICY_S))
+    if result.value is None:
         raise NoLeader("the cluster is starting and has no default intention policy yet; try again")
-    return answer
+    return result

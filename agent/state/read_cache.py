@@ -17,7 +17,7 @@ from agent.system.runtime import Runtime
 from mesh.acl.rights import Rights
 from mesh.acl.selectors import selects_by_hidden_nodes
 from mesh.errors import MeshError
-from mesh.model.query import Answer, AnswerT, Asks, GetAclMode, ReadOptions
+from mesh.model.query import Asks, GetAclMode, IndexedResult, QueryResultT, ReadOptions
 
 ENTRIES_MAX = 256  # each holds a blocking query open; the least recently used is evicted
 
@@ -42,13 +42,13 @@ class CacheUse(msgspec.Struct, frozen=True):
 class _Entry:
     """The latest result of one query, with an event that signals the next change."""
 
-    def __init__(self, answer: Answer[object]) -> None:
-        self.answer = answer
+    def __init__(self, result: IndexedResult[object]) -> None:
+        self.answer = result
         self.changed = trio.Event()
         self.scope = trio.CancelScope()
         self.lost_at = math.inf  # when contact with the servers was lost
 
-    def take(self, answer: Answer[object]) -> None:
+    def take(self, answer: IndexedResult[object]) -> None:
         """Store a newer result and wake the waiters."""
         self.answer = answer
         self.changed.set()
@@ -87,8 +87,8 @@ class ReadCache:
             await trio.sleep_forever()
 
     async def read(
-        self, query: Asks[AnswerT], options: ReadOptions, *, datacenter: str, token: str = ""
-    ) -> tuple[Answer[AnswerT], CacheUse]:
+        self, query: Asks[QueryResultT], options: ReadOptions, *, datacenter: str, token: str = ""
+    ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
         """Return a query's result from the cache, blocking for a newer one if `options.min_index` is set.
 
         A cache miss reads from the servers and may raise the backend's errors. Raises ACL errors if `token` does not
@@ -103,21 +103,21 @@ class ReadCache:
             servers = self._backend.on_behalf(token).in_datacenter(datacenter)
             return await servers.read(query, options), CacheUse(is_hit=False)
         self._guard.require_read(rights, query)  # before an entry is made
-        answer, use = await self._read(query, options, datacenter)
+        result, use = await self._read(query, options, datacenter)
         if options.min_index and await self._is_authorized_remotely(datacenter):  # since the wait began
             return await self.read(query, replace(options, min_index=0), datacenter=datacenter, token=token)
-        return await self._guard.seen_in_slices(await self._rights(self._guard, token, query), query, answer), use
+        return await self._guard.seen_in_slices(await self._rights(self._guard, token, query), query, result), use
 
-    async def read_as_agent(self, query: Asks[AnswerT], *, datacenter: str) -> AnswerT:
+    async def read_as_agent(self, query: Asks[QueryResultT], *, datacenter: str) -> QueryResultT:
         """Return a query's cached result without ACL filtering.
 
         Use the result only for the agent's internal decisions, and never send it to a caller.
         """
-        answer, _ = await self._read(query, ReadOptions(), datacenter)
-        return answer.value
+        result, _ = await self._read(query, ReadOptions(), datacenter)
+        return result.value
 
     @staticmethod
-    def _rights(guard: Guard, token: str, query: Asks[AnswerT]) -> Awaitable[Rights]:
+    def _rights(guard: Guard, token: str, query: Asks[QueryResultT]) -> Awaitable[Rights]:
         return guard.rights(Principal(token or guard.default_token()), query)
 
     async def _is_authorized_remotely(self, datacenter: str) -> bool:
@@ -128,16 +128,16 @@ class ReadCache:
         if self._backend.in_datacenter(datacenter) is self._backend:
             return False
         try:
-            answer, _ = await self._read(GetAclMode(), ReadOptions(), datacenter)
+            result, _ = await self._read(GetAclMode(), ReadOptions(), datacenter)
         except MeshError as error:
             if type(error) is not MeshError:
                 raise
             return True  # servers of the first release do not know this query
-        return answer.value.mode != "off"
+        return result.value.mode != "off"
 
     async def _read(
-        self, query: Asks[AnswerT], options: ReadOptions, datacenter: str
-    ) -> tuple[Answer[AnswerT], CacheUse]:
+        self, query: Asks[QueryResultT], options: ReadOptions, datacenter: str
+    ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
         """Return a query's result without ACL filtering, and its cache status. A cache miss creates a cache entry."""
         backend = self._backend.in_datacenter(datacenter)
         key = (datacenter, type(query), msgspec.msgpack.encode(query))
@@ -145,11 +145,11 @@ class ReadCache:
         use = CacheUse(is_hit=False) if entry is None else entry.use
         if entry is None:
             plain = replace(options, min_index=0)
-            entry = _Entry(cast(Answer[object], await backend.read(query, plain)))
+            entry = _Entry(cast(IndexedResult[object], await backend.read(query, plain)))
             self._follow(key, backend, query, entry)
         self._entries[key] = entry
         await self._wait(entry, options)
-        return cast(Answer[AnswerT], entry.answer), use
+        return cast(IndexedResult[QueryResultT], entry.answer), use
 
     async def _wait(self, entry: _Entry, options: ReadOptions) -> None:
         wait_s = with_jitter(options.wait_s, self._rng) if options.min_index else 0.0
@@ -157,7 +157,7 @@ class ReadCache:
             while entry.answer.meta.index <= options.min_index:
                 await entry.changed.wait()
 
-    def _follow(self, key: Key, backend: Backend, query: Asks[AnswerT], entry: _Entry) -> None:
+    def _follow(self, key: Key, backend: Backend, query: Asks[QueryResultT], entry: _Entry) -> None:
         assert self._nursery is not None, "the cache runs before the API listens"
         other = self._entries.pop(key, None)  # created by a concurrent cache miss
         if other is not None:

@@ -6,17 +6,17 @@ from typing import cast
 from agent.state.backend import Backend
 from mesh.errors import MeshError
 from mesh.model.prepared_query import PreparedQuery
-from mesh.model.query import Answer, Asks, ReadMeta, ReadOptions
+from mesh.model.query import Asks, IndexedResult, ReadMeta, ReadOptions
 from mesh.model.steps import AskDatacenters, AskElsewhere, ResultT, Steps
 
 
-async def read_anywhere(backend: Backend, asked: Asks[object], options: ReadOptions) -> Answer[object]:
+async def read_anywhere(backend: Backend, asked: Asks[object], options: ReadOptions) -> IndexedResult[object]:
     """Run a query on `backend`. The query may also address another datacenter or ask for the list of datacenters."""
     match asked:
         case AskElsewhere(datacenter, query):
             return await read_anywhere(backend.in_datacenter(datacenter), query, options)
         case AskDatacenters():
-            return Answer(await backend.datacenters(), ReadMeta(1))
+            return IndexedResult(await backend.datacenters(), ReadMeta(1))
     return await backend.read(asked, options)
 
 
@@ -39,11 +39,11 @@ async def carry_out(steps: Steps[ResultT], read: Callable[[Asks[object]], Awaita
         asked = next(steps)
         while True:
             try:
-                answer = await read(asked)
+                result = await read(asked)
             except MeshError as error:
                 asked = steps.throw(error)
             else:
-                asked = steps.send(answer)
+                asked = steps.send(result)
     except StopIteration as done:
         return cast(ResultT, done.value)
     finally:

@@ -10,7 +10,7 @@ import trio
 from agent.rpc.calls import Call, UsageGatherCall, UsageReportCall
 from mesh.acl.usage import Note, Usage, merged
 from mesh.errors import MeshError
-from mesh.model.query import AnswerT
+from mesh.model.query import QueryResultT
 
 REPORT_S = 2.0
 REPEAT_S = 60.0  # resend even if unchanged, in case the leader has changed
@@ -20,7 +20,7 @@ AGENTS_MAX = 10_000
 class Servers(Protocol):
     """The interface through which an agent sends its reports of used ACL permissions to the servers."""
 
-    async def ask(self, call: Call[AnswerT]) -> AnswerT: ...
+    async def ask(self, call: Call[QueryResultT]) -> QueryResultT: ...
 
 
 class UsageBoard:

@@ -11,7 +11,7 @@ import trio
 from agent.gossip.servers import ServerList, ServerMember
 from agent.logs.repeats import RepeatedLog
 from agent.rpc.connection import Connection, leaves_of, open_connection
-from agent.rpc.frames import ANSWER_BYTES_MAX, FrameStream, Purpose, close_quietly, frame, send_all
+from agent.rpc.frames import RESPONSE_BYTES_MAX, FrameStream, Purpose, close_quietly, frame, send_all
 from agent.rpc.port_tls import PortTls, is_secured_alike
 from agent.system.backoff import Backoff, backoff_s
 from agent.system.slices import run_sliced
@@ -205,7 +205,7 @@ class SubscriptionClient:
 
     async def _receive_batches(self, stream: trio.abc.Stream) -> None:
         """Apply batches until the stream breaks or its server has been stale for too long. Raises a MeshError."""
-        frames = FrameStream(stream, frame_bytes_max=ANSWER_BYTES_MAX, buffered_bytes_max=0)
+        frames = FrameStream(stream, frame_bytes_max=RESPONSE_BYTES_MAX, buffered_bytes_max=0)
         while True:
             with trio.move_on_at(self._leave_at) as waiting:
                 data = await frames.read(idle_s=SILENCE_MAX_S)

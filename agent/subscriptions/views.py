@@ -19,7 +19,7 @@ from agent.subscriptions.client import SubscriptionClient
 from agent.system.backoff import with_jitter
 from agent.telemetry import Metrics
 from mesh.errors import Code, NoLeader, Unreachable
-from mesh.model.query import Answer, AnswerT, Asks, Query, ReadMeta, ReadOptions, StandingRead
+from mesh.model.query import Asks, IndexedResult, Query, QueryResultT, ReadMeta, ReadOptions, StandingRead
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, Topic
 from mesh.subscriptions.subscriber import View
 from mesh.subscriptions.topics import is_subscribable
@@ -157,20 +157,26 @@ class Views:
     def _is_ready(self, view: View, barrier: int) -> bool:
         return self._client.is_current and view.is_subscribed and self._subscriber.acknowledged >= barrier
 
-    def _answer(self, view: View, options: ReadOptions) -> Answer[AnswerT]:
+    def _result_of(self, view: View, options: ReadOptions) -> IndexedResult[QueryResultT]:
         age_s = self._client.age_s if options.consistency == "stale" else 0.0
-        return Answer(cast(AnswerT, view.value), ReadMeta(view.index, last_contact_s=age_s, is_less=view.is_filtered))
+        return IndexedResult(
+            cast(QueryResultT, view.value), ReadMeta(view.index, last_contact_s=age_s, is_less=view.is_filtered)
+        )
 
-    def at_once(self, query: Asks[AnswerT], options: ReadOptions, token: str | None) -> Answer[AnswerT] | None:
+    def at_once(
+        self, query: Asks[QueryResultT], options: ReadOptions, token: str | None
+    ) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if its topic is subscribed and current."""
         topic = self._topic(query, options, token) if _allows_stale(options) else None
         slot = None if topic is None else self._slots.get(encode(topic))
         if slot is None or slot.view.rejection:
             return None
         slot.used_at = trio.current_time()
-        return self._answer(slot.view, options) if self._is_ready(slot.view, self._barrier_after_writes()) else None
+        return self._result_of(slot.view, options) if self._is_ready(slot.view, self._barrier_after_writes()) else None
 
-    async def read(self, query: Asks[AnswerT], options: ReadOptions, token: str | None) -> Answer[AnswerT] | None:
+    async def read(
+        self, query: Asks[QueryResultT], options: ReadOptions, token: str | None
+    ) -> IndexedResult[QueryResultT] | None:
         """Serve a read for `token`, or for the agent itself if that is None.
 
         A standing read raises NoLeader or Unreachable if the stream stays unusable for the hold time. It does not
@@ -188,7 +194,7 @@ class Views:
         self._subscribe_if_repeated(topic)
         return await self._read_stale(topic, options)
 
-    async def _read_stale(self, topic: Topic, options: ReadOptions) -> Answer[AnswerT] | None:
+    async def _read_stale(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Wait briefly until the view has this agent's writes. A follower that served the read might lack them."""
         slot = self._slots.get(encode(topic))
         if slot is None or slot.view.rejection or not self._client.is_current:
@@ -196,7 +202,7 @@ class Views:
         barrier = self._barrier_after_writes()
         with self._reading(slot):
             is_ready = await self._wait_ready(slot.view, barrier, self._writes_due)
-        return self._answer(slot.view, options) if is_ready else None
+        return self._result_of(slot.view, options) if is_ready else None
 
     def _subscribe_if_repeated(self, topic: Topic) -> None:
         key = encode(topic)
@@ -205,7 +211,7 @@ class Views:
         elif len(self._read_once) < CALLER_TOPICS_MAX and len(key) <= TOPIC_BYTES_MAX:
             self._read_once.add(key)
 
-    async def _read_standing(self, topic: Topic, options: ReadOptions) -> Answer[AnswerT] | None:
+    async def _read_standing(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         slot = self._slot(topic)
         if slot is None:
             return None
@@ -216,7 +222,7 @@ class Views:
             else:
                 is_ready = await self._wait_ready(view, self._barrier(), trio.current_time() + self._hold_s)
         if is_ready:
-            return self._answer(view, options)
+            return self._result_of(view, options)
         if view.rejection or not self._client.is_offered:
             return None
         raise (
@@ -244,7 +250,7 @@ class Views:
                 await (slot.changed if is_ready else self._progress).wait()
         return False
 
-    async def _read_blocking(self, topic: Topic, options: ReadOptions) -> Answer[AnswerT] | None:
+    async def _read_blocking(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         slot = self._slot(topic)
         if slot is None:
             return None
@@ -254,9 +260,9 @@ class Views:
         with self._reading(slot):
             while await self._wait_ready(view, barrier, ready_by):
                 if view.index > options.min_index:
-                    return self._answer(view, options)
+                    return self._result_of(view, options)
                 if trio.current_time() >= until:  # a lower index would make the caller start again
-                    return self._answer(view, options) if view.index == options.min_index else None
+                    return self._result_of(view, options) if view.index == options.min_index else None
                 with trio.move_on_at(until):
                     await slot.changed.wait()
                 ready_by = 0.0 if self._is_down else min(until, trio.current_time() + self._hold_s)

@@ -19,9 +19,9 @@ _RETRY_S_MAX = 180.0
 Params = Mapping[str, str | int | Sequence[str]]
 
 
-def _latest(answer: object, before: object) -> object:
+def _latest(response: object, before: object) -> object:
     del before
-    return answer
+    return response
 
 
 def _entries(answer: object, before: object) -> object:
@@ -30,8 +30,8 @@ def _entries(answer: object, before: object) -> object:
     return [{**entry, "Session": entry.get("Session", "")} for entry in answer] if isinstance(answer, list) else None
 
 
-def _only_entry(answer: object, before: object) -> object:
-    entries = _entries(answer, before)
+def _only_entry(response: object, before: object) -> object:
+    entries = _entries(response, before)
     return entries[0] if isinstance(entries, list) else None
 
 

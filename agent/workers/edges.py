@@ -82,9 +82,9 @@ class TrafficMemory:
         """Copy each proxy worker's traffic history into the agent every 60 s, until cancelled."""
         while True:
             await trio.sleep(REFRESH_S)
-            answers, _ = await self._ask(HISTORY_S)
+            responses, _ = await self._ask(HISTORY_S)
             now = trio.current_time()
-            self._last.update((pid, (now, seen)) for pid, seen in answers.items())
+            self._last.update((pid, (now, seen)) for pid, seen in responses.items())
             kept = sorted(self._last.items(), key=lambda item: -item[1][0])[:WORKERS_KEPT_MAX]
             self._last = {pid: last for pid, last in kept if last[0] > now - HISTORY_S}
 
@@ -94,20 +94,20 @@ class TrafficMemory:
         For a proxy worker that exited during that period, its whole last hour of traffic is included. Raises
         Unreachable if there are workers but none responds.
         """
-        answers, failures = await self._ask(since_s)
-        if failures and not answers:
+        responses, failures = await self._ask(since_s)
+        if failures and not responses:
             raise failures[0]
         now = trio.current_time()
         gone = [
             replace(one, observed_s=min(since_s, one.observed_s + now - at))
             for pid, (at, seen) in self._last.items()
-            if pid not in answers and at > now - since_s
+            if pid not in responses and at > now - since_s
             for one in seen
         ]
         covered = {(one.service, one.http): one.observed_s for one in gone}
         found = [
             replace(one, observed_s=max(one.observed_s, covered.get((one.service, one.http), 0.0)))
-            for seen in answers.values()
+            for seen in responses.values()
             for one in seen
         ]
         external = () if self._external is None else self._external.observed(since_s)
@@ -118,7 +118,7 @@ class TrafficMemory:
 
         Returns the replies by process ID, and a list of the errors of the workers that did not reply.
         """
-        answers: dict[int, tuple[ObservedListener, ...]] = {}
+        responses: dict[int, tuple[ObservedListener, ...]] = {}
         failures: list[Unreachable] = []
 
         async def ask(worker: Worker) -> None:
@@ -128,13 +128,13 @@ class TrafficMemory:
                 failures.append(Unreachable(str(error)))
                 return
             if isinstance(reply, ObservedReply):
-                answers[worker.pid] = reply.listeners
+                responses[worker.pid] = reply.listeners
 
         async with trio.open_nursery() as nursery:
             for worker in self._supervisor.workers:
                 if worker.protocol >= WORKER_PROTOCOL:
                     nursery.start_soon(ask, worker)
-        return answers, failures
+        return responses, failures
 
 
 def _bounded(listeners: tuple[ObservedListener, ...]) -> tuple[ObservedListener, ...]:
@@ -188,13 +188,13 @@ class EdgeReporter:
                 hold_s = self._rng.uniform(EdgesPollCall.wait_s / 2, EdgesPollCall.wait_s)
                 asked = await self._backend.poll_edges(replace(call, hold_s=hold_s))
                 backoff.reset()
-                call = await self._answer(asked)
+                call = await self._build_response(asked)
             except MeshError as error:
                 call = EdgesPollCall(self._node)
                 _LOG.debug("polling the leader for traffic queries failed: %s", error)
                 await trio.sleep(backoff.fail() + self._rng.uniform(0.0, self._cluster_size() / RETRIES_PER_S))
 
-    async def _answer(self, asked: EdgesAsked) -> EdgesPollCall:
+    async def _build_response(self, asked: EdgesAsked) -> EdgesPollCall:
         call = EdgesPollCall(self._node, asked.question)
         if not asked.question:
             return call

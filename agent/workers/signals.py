@@ -12,7 +12,7 @@ from agent.workers.place import Worker
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.signals.egress import EgressHistory
 from mesh.signals.memory import Memory, Shown
-from mesh.signals.report import Signals, SignalsAsked, Silent, answer
+from mesh.signals.report import Signals, SignalsAsked, Silent, build_report
 
 READ_S = 10.0
 WORKER_TIMEOUT_S = 2.0
@@ -47,7 +47,7 @@ class SignalReader:
         """Return the stored traffic metrics that match the query."""
         if asked.egress:
             return Signals(egress=self._egress.rows())
-        found = answer(self._memory, asked)
+        found = build_report(self._memory, asked)
         if not asked.window_s:
             return found
         return replace(found, certificate_ends=self._certificate_ends(), silent=self._silent())

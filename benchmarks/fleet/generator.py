@@ -70,8 +70,8 @@ class Generator:
         call = JoinCall(csr_der, name, "client", key_proof=proof(self._config.gossip_key, "join", csr_der))
         server = parse_server(self._servers()[0], self._config.datacenter)
         data = await self._joining.call(server.address, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S)
-        answer = decode_result(call, data)
-        return SavedIdentity(agents.key_pem(key), answer.certificate_pem, answer.trust)
+        response = decode_result(call, data)
+        return SavedIdentity(agents.key_pem(key), response.certificate_pem, response.trust)
 
     def _servers(self) -> list[Member]:
         living = (member for member in self._gossip.members() if member.status == "alive")

@@ -24,7 +24,6 @@ from mesh.model.intention import Intention
 from mesh.model.kv import KvEntry, Lock
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.query import (
-    AnswerT,
     Asks,
     FindAclToken,
     FindAddress,
@@ -68,6 +67,7 @@ from mesh.model.query import (
     ListVirtualIps,
     MatchIntentions,
     OrderByDistance,
+    QueryResultT,
     ReadPeer,
     ReadTransaction,
     ResolvePreparedQuery,
@@ -92,13 +92,13 @@ def require_read(rights: Rights, query: Asks[object]) -> None:
         require(rights, query)
 
 
-def seen(store: Store, rights: Rights, query: Asks[AnswerT], value: AnswerT) -> AnswerT:
+def seen(store: Store, rights: Rights, query: Asks[QueryResultT], value: QueryResultT) -> QueryResultT:
     """Return `value`, the result of `query`, without the data that the caller may not read.
 
     If nothing is hidden, return `value` itself. Raise PermissionDenied for a single intention or prepared query that
     the caller may not read.
     """
-    return cast(AnswerT, _SEEN[type(query)](store, rights, query, value))
+    return cast(QueryResultT, _SEEN[type(query)](store, rights, query, value))
 
 
 def _those(rows: tuple[RowT, ...], is_seen: Callable[[RowT], bool]) -> tuple[RowT, ...]:
@@ -271,13 +271,13 @@ def seen_of_transaction(rights: Rights, answer: TransactionAnswer) -> Transactio
     return answer if rows is answer.rows else TransactionAnswer(rows, answer.errors)
 
 
-def _transaction(store: Store, rights: Rights, query: ReadTransaction, answer: TransactionAnswer) -> object:
+def _transaction(store: Store, rights: Rights, query: ReadTransaction, result: TransactionAnswer) -> object:
     refused = commands.refused_operations(store, rights, query.operations)
     if refused:
         return TransactionAnswer((), refused)
-    if answer.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
-        answer = queries.run(store, ReadTransaction(operations)).value
-    return seen_of_transaction(rights, answer)
+    if result.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
+        result = queries.run(store, ReadTransaction(operations)).value
+    return seen_of_transaction(rights, result)
 
 
 # -- intentions and entries

@@ -89,21 +89,21 @@ def _visible(store: Store, rights: Rights, query: Asks[object], value: object) -
 
 
 def _transaction(
-    store: Store, rights: Rights, query: ReadTransaction, answer: TransactionAnswer
+    store: Store, rights: Rights, query: ReadTransaction, result: TransactionAnswer
 ) -> Sliced[TransactionAnswer]:
     if refused := commands.refused_operations(store, rights, query.operations):
         return TransactionAnswer((), refused)
-    if answer.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
-        answer = (yield from queries.run_in_steps(store, ReadTransaction(operations))).value
+    if result.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
+        result = (yield from queries.run_in_steps(store, ReadTransaction(operations))).value
     kept: list[ResultRow] = []
     is_whole = True
-    for batch in batches(answer.rows):
+    for batch in batches(result.rows):
         part = TransactionAnswer(tuple(batch))
         visible = answers.seen_of_transaction(rights, part)
         is_whole = is_whole and visible is part
         kept += visible.rows
         yield
-    return answer if is_whole else TransactionAnswer(tuple(kept), answer.errors)
+    return result if is_whole else TransactionAnswer(tuple(kept), result.errors)
 
 
 def _folders(store: Store, rights: Rights, query: ListKvKeys) -> Sliced[tuple[tuple[str, ...], bool]]:

@@ -23,7 +23,7 @@ _STATUS_NUMBERS = {"alive": 1, "leaving": 2, "left": 3, "failed": 4}
 _KEYS_TOLD_MAX = 18
 
 
-class KeyAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class KeyResponse(msgspec.Struct, frozen=True, kw_only=True):
     """One node's response to a request to list, install, use or remove gossip encryption keys.
 
     `keys` holds the node's keys in base64, with the primary key first. `text` is an error or warning message.
@@ -103,31 +103,31 @@ class InternalQueries:
         """
         match name:
             case "install-key" | "use-key" | "remove-key" | "list-keys":
-                return self._answer_keys(name, payload).encode()
+                return self._handle_key_query(name, payload).encode()
             case "conflict":
-                return self._answer_conflict(payload.decode("utf-8", "replace"))
+                return self._handle_conflict_query(payload.decode("utf-8", "replace"))
         return None  # "ping" needs only an ack
 
-    def _answer_keys(self, action: KeyAction, payload: bytes) -> KeyAnswer:
+    def _handle_key_query(self, action: KeyAction, payload: bytes) -> KeyResponse:
         keyring = self._keyring
         if keyring is None:
             problem = "Keyring is empty" if action == "list-keys" else "No keyring to modify"
-            return KeyAnswer(succeeded=False, text=f"{problem} (encryption not enabled)")
+            return KeyResponse(succeeded=False, text=f"{problem} (encryption not enabled)")
         if action == "list-keys":
             keys = tuple(base64.b64encode(key).decode() for key in keyring.keys)
             text = "" if len(keys) <= _KEYS_TOLD_MAX else f"Only {_KEYS_TOLD_MAX} of {len(keys)} keys fit in a response"
-            return KeyAnswer(succeeded=True, text=text, keys=keys[:_KEYS_TOLD_MAX], primary=keys[0])
+            return KeyResponse(succeeded=True, text=text, keys=keys[:_KEYS_TOLD_MAX], primary=keys[0])
         change = {"install-key": keyring.install, "use-key": keyring.use, "remove-key": keyring.remove}[action]
         try:
             if payload[:1] != bytes((SerfKind.KEY_REQUEST,)):
                 raise WireError("type", "the keyring query contains no key")
             change(Fields("key request", unpack(payload[1:])).raw(b"Key", _TEXT_BYTES_MAX))
         except (WireError, ConfigError) as error:
-            return KeyAnswer(succeeded=False, text=str(error))
+            return KeyResponse(succeeded=False, text=str(error))
         problem = self._keep_keys(keyring.keys)
-        return KeyAnswer(succeeded=not problem, text=problem)
+        return KeyResponse(succeeded=not problem, text=problem)
 
-    def _answer_conflict(self, name: str) -> bytes | None:
+    def _handle_conflict_query(self, name: str) -> bytes | None:
         """Return the encoded response to a name conflict query: the address and details of the member `name`.
 
         Return None, so that no response is sent, if that member is unknown or is this node.

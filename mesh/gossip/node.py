@@ -245,9 +245,9 @@ class GossipNode:
                     self.note("not-admitted", f"{source_host} may not join: {problem}")
                     return self.refusal(problem)
                 # Respond with the state before the merge, so that the peer sees and can refute accusations against it.
-                answer = self._push_pull_answer(message)
+                response = self._push_pull_response(message)
                 self._merge(message, source_host, now)
-                return answer
+                return response
             case Ping():
                 if message.node and message.node != self._membership.local.name:
                     self.note("misdirected", f"a stream ping from {source_host} is for {message.node}, not this node")
@@ -489,7 +489,7 @@ class GossipNode:
             except WireError as error:
                 self._refuse(error, source_host)
 
-    def _push_pull_answer(self, message: PushPull) -> bytes:
+    def _push_pull_response(self, message: PushPull) -> bytes:
         digest = self._membership.digest() if message.digest else b""
         agreed = bool(digest) and digest == message.digest
         return self._push_pull_bytes(join=message.join, digest=digest, summary=agreed, told=message.nodes)

@@ -14,14 +14,14 @@ from mesh.gossip.members import Member, NodeRecord
 from mesh.gossip.membership import Membership
 from mesh.gossip.messages import NodeState, User, encode
 from mesh.gossip.outputs import Output, QueryAnswered, QueryEnded
-from mesh.gossip.query_messages import UINT32_MAX, Answer, Query, Relay, encode_filters, is_meant
+from mesh.gossip.query_messages import UINT32_MAX, Query, QueryResponse, Relay, encode_filters, is_meant
 from mesh.gossip.serf import SerfLayer
 from mesh.gossip.serf_messages import encode_query, encode_relay
 from mesh.gossip.timers import Timer, Timers
 
 # Serf's default size limits for an encoded query and response. Each fits in one packet.
 QUERY_BYTES_MAX = 1024
-ANSWER_BYTES_MAX = 1024
+RESPONSE_BYTES_MAX = 1024
 RELAY_FACTOR_MAX = 5
 # The limit on this node's concurrent queries. More would indicate a runaway loop.
 _OPEN_MAX = 256
@@ -70,7 +70,7 @@ class Queries:
         self._rng = rng
         self._timers = timers
         self._emit = emit
-        self._answer_internal = answer_internal
+        self._handle_internal = answer_internal
         self._seen: SeenWindow[int] = SeenWindow()
         self._open: dict[int, _Open] = {}
 
@@ -152,9 +152,9 @@ class Queries:
         if is_meant(query.filters, local.name, local.tags):
             received = QueryReceived(query, now + query.timeout_s)
             if query.wants_ack:
-                self._respond(query, Answer(query.time, query.identity, local.name, is_ack=True))
+                self._respond(query, QueryResponse(query.time, query.identity, local.name, is_ack=True))
             if query.name.startswith(_INTERNAL_PREFIX):
-                payload = self._answer_internal(query.name.removeprefix(_INTERNAL_PREFIX), query.payload)
+                payload = self._handle_internal(query.name.removeprefix(_INTERNAL_PREFIX), query.payload)
                 if payload is not None:
                     self.answer(received, payload, now)
             else:
@@ -166,15 +166,15 @@ class Queries:
         query = received.query
         if now > received.deadline:
             raise LimitExceeded(f"the gossip query {query.name!r} ended before it was answered")
-        answer = Answer(query.time, query.identity, self._membership.local.name, payload)
-        size = len(encode_query(answer))
-        if size > ANSWER_BYTES_MAX:
+        response = QueryResponse(query.time, query.identity, self._membership.local.name, payload)
+        size = len(encode_query(response))
+        if size > RESPONSE_BYTES_MAX:
             raise LimitExceeded(
-                f"the response to gossip query {query.name!r} has {size} bytes; the limit is {ANSWER_BYTES_MAX}"
+                f"the response to gossip query {query.name!r} has {size} bytes; the limit is {RESPONSE_BYTES_MAX}"
             )
-        self._respond(query, answer)
+        self._respond(query, response)
 
-    def receive_answer(self, answer: Answer) -> None:
+    def receive_answer(self, answer: QueryResponse) -> None:
         """Process a response. Duplicates, and responses that arrive after the query has ended, are ignored."""
         found = self._open.get(answer.identity)
         if found is None or found.query.time != answer.time:
@@ -195,15 +195,15 @@ class Queries:
             found.timer.cancel()
             self._emit(QueryEnded(identity))
 
-    def _respond(self, query: Query, answer: Answer) -> None:
+    def _respond(self, query: Query, response: QueryResponse) -> None:
         local = self._membership.local
         if (query.address, query.port) == (local.address, local.port):
-            self.receive_answer(answer)
+            self.receive_answer(response)
             return
         asker = self._membership.at((host_of(query.address), query.port)) if query.address else None
         if asker is None:
             return  # respond only to members, or a forged query could make the pool flood any address
-        message = encode_query(answer)
+        message = encode_query(response)
         self._rumours.send(asker.endpoint, encode(User(message)))
 
         def relays(record: NodeRecord) -> bool:

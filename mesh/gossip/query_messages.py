@@ -84,7 +84,7 @@ class Query(msgspec.Struct, frozen=True):
         )
 
 
-class Answer(msgspec.Struct, frozen=True):
+class QueryResponse(msgspec.Struct, frozen=True):
     """A response from `node` to a query, or only an acknowledgement of receipt if `is_ack` is set."""
 
     time: int

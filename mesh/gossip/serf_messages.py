@@ -14,7 +14,7 @@ from mesh.errors import LimitExceeded
 from mesh.gossip.fields import Fields, member_name, pack, unique_keys, unpack
 from mesh.gossip.lamport import EVENT_WINDOW, LAMPORT_MAX
 from mesh.gossip.messages import META_BYTES_MAX
-from mesh.gossip.query_messages import Answer, Query, Relay
+from mesh.gossip.query_messages import Query, QueryResponse, Relay
 from mesh.gossip.stream import NODES_MAX, STREAM_BYTES_MAX
 from mesh.gossip.wire_error import WireError
 
@@ -82,7 +82,7 @@ class SerfPushPull(msgspec.Struct, frozen=True):
     events: tuple[UserEvent, ...] = ()
 
 
-SerfMessage = JoinIntent | LeaveIntent | UserEvent | Query | Answer | Relay
+SerfMessage = JoinIntent | LeaveIntent | UserEvent | Query | QueryResponse | Relay
 
 
 def encode_intent(intent: JoinIntent | LeaveIntent) -> bytes:
@@ -101,7 +101,7 @@ def encode_user_event(event: UserEvent) -> bytes:
     return bytes((SerfKind.USER_EVENT,)) + pack(fields)
 
 
-def encode_query(message: Query | Answer) -> bytes:
+def encode_query(message: Query | QueryResponse) -> bytes:
     """Encode a query or a query response, starting with Serf's type byte."""
     kind = SerfKind.QUERY if isinstance(message, Query) else SerfKind.QUERY_RESPONSE
     return bytes((kind,)) + message.encode()
@@ -152,7 +152,7 @@ def decode_serf(payload: bytes) -> SerfMessage:
         case SerfKind.QUERY:
             return Query.decode(body)
         case SerfKind.QUERY_RESPONSE:
-            return Answer.decode(body)
+            return QueryResponse.decode(body)
         case SerfKind.RELAY:
             return Relay.decode(body)
         case _:

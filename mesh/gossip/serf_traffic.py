@@ -10,7 +10,7 @@ from mesh.gossip.lamport import Clocks, SeenWindow
 from mesh.gossip.membership import Membership
 from mesh.gossip.messages import User, encode
 from mesh.gossip.queries import Queries
-from mesh.gossip.query_messages import Answer, Query, Relay
+from mesh.gossip.query_messages import Query, QueryResponse, Relay
 from mesh.gossip.serf import SerfLayer
 from mesh.gossip.serf_messages import (
     JoinIntent,
@@ -90,8 +90,8 @@ class SerfTraffic:
                 key = self._queries.receive(query, now)
                 if key is not None:
                     self._pass_on(key, payload, now)
-            case Answer() as answer:
-                self._queries.receive_answer(answer)
+            case QueryResponse() as response:
+                self._queries.receive_answer(response)
             case Relay() as relay:
                 endpoint = (host_of(relay.address), relay.port)
                 # Relay only to members, or this node would be an open relay.

@@ -22,13 +22,13 @@ from mesh.model.summary import CatalogSummary
 from mesh.model.transaction import Operation, TransactionAnswer
 from mesh.wire import Codec
 
-AnswerT = TypeVar("AnswerT")
-AnswerT_co = TypeVar("AnswerT_co", covariant=True)
+QueryResultT = TypeVar("QueryResultT")
+QueryResultT_co = TypeVar("QueryResultT_co", covariant=True)
 
 Consistency = Literal["default", "consistent", "stale"]
 
 
-class Asks(msgspec.Struct, Generic[AnswerT_co], frozen=True):
+class Asks(msgspec.Struct, Generic[QueryResultT_co], frozen=True):
     """The base class of read queries. Its type parameter is the type of the query's result."""
 
 
@@ -355,9 +355,9 @@ class ReadPeer(Asks[object], frozen=True, tag=True):
     query: CatalogQuery
 
 
-def of_peer(peer: str, query: Asks[AnswerT]) -> Asks[AnswerT]:
+def of_peer(peer: str, query: Asks[QueryResultT]) -> Asks[QueryResultT]:
     """Return a catalog query for a peer's services, or the query itself if `peer` is empty."""
-    return cast(Asks[AnswerT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
+    return cast(Asks[QueryResultT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
 
 
 Query = (
@@ -408,7 +408,7 @@ Query = (
     | ReadPeer
 )
 
-_ANSWER_CODECS: dict[type[object], Codec[object]] = {
+_RESULT_CODECS: dict[type[object], Codec[object]] = {
     ListNodes: Codec(tuple[Node, ...]),
     ListServices: Codec(dict[str, tuple[str, ...]]),
     ListServiceNodes: Codec(tuple[ServiceNode, ...]),
@@ -457,13 +457,13 @@ _ANSWER_CODECS: dict[type[object], Codec[object]] = {
 _ADDRESSED_SERVICES: Codec[tuple[AddressedService, ...]] = Codec(tuple[AddressedService, ...])
 
 
-def answer_codec(query: Asks[AnswerT]) -> Codec[AnswerT]:
+def result_codec(query: Asks[QueryResultT]) -> Codec[QueryResultT]:
     """Return the codec for sending the query's result over RPC."""
     if isinstance(query, ReadPeer):
-        return cast(Codec[AnswerT], _ANSWER_CODECS[type(query.query)])
+        return cast(Codec[QueryResultT], _RESULT_CODECS[type(query.query)])
     if isinstance(query, ListVirtualIps) and query.with_addresses:
-        return cast(Codec[AnswerT], _ADDRESSED_SERVICES)
-    return cast(Codec[AnswerT], _ANSWER_CODECS[type(query)])
+        return cast(Codec[QueryResultT], _ADDRESSED_SERVICES)
+    return cast(Codec[QueryResultT], _RESULT_CODECS[type(query)])
 
 
 class ReadOptions(msgspec.Struct, frozen=True):
@@ -503,10 +503,10 @@ class ReadMeta(msgspec.Struct, frozen=True):
     applied_index: int = 0
 
 
-class Answer(msgspec.Struct, Generic[AnswerT], frozen=True):
+class IndexedResult(msgspec.Struct, Generic[QueryResultT], frozen=True):
     """The result of a read, with its index and staleness."""
 
-    value: AnswerT
+    value: QueryResultT
     meta: ReadMeta
 
 

@@ -8,13 +8,13 @@ from collections.abc import Generator
 from typing import TypeAlias, TypeVar, cast
 
 from mesh.errors import MeshError
-from mesh.model.query import AnswerT, AnswerT_co, Asks
+from mesh.model.query import Asks, QueryResultT, QueryResultT_co
 
 ResultT = TypeVar("ResultT")
 Steps: TypeAlias = Generator[Asks[object], object, ResultT]
 
 
-class AskOthers(Asks[AnswerT_co], frozen=True):
+class AskOthers(Asks[QueryResultT_co], frozen=True):
     """The base class of queries that need more than the local state, such as a remote datacenter or a recursor."""
 
 
@@ -29,9 +29,9 @@ class AskElsewhere(AskOthers[object], frozen=True):
     query: Asks[object]
 
 
-def ask(query: Asks[AnswerT]) -> Steps[AnswerT]:
+def ask(query: Asks[QueryResultT]) -> Steps[QueryResultT]:
     """Yield one query and return its typed result: `rows = yield from ask(ListNodes())`."""
-    return cast(AnswerT, (yield cast(Asks[object], query)))
+    return cast(QueryResultT, (yield cast(Asks[object], query)))
 
 
 def elsewhere(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
@@ -43,10 +43,10 @@ def elsewhere(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
         asked = next(steps)
         while True:
             try:
-                answer = yield asked if isinstance(asked, AskElsewhere) else AskElsewhere(datacenter, asked)
+                result = yield asked if isinstance(asked, AskElsewhere) else AskElsewhere(datacenter, asked)
             except MeshError as error:
                 asked = steps.throw(error)
             else:
-                asked = steps.send(answer)
+                asked = steps.send(result)
     except StopIteration as done:
         return cast(ResultT, done.value)

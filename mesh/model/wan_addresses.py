@@ -9,25 +9,25 @@ from mesh.model.check import NodeHealth, ServiceHealth
 
 WAN: str = "wan"  # the key in tagged addresses
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
 
-def by_wan_addresses(answer: AnswerT) -> AnswerT:
+def by_wan_addresses(answer: ResultT) -> ResultT:
     """Replace the address of each node and service in a result with its `wan` tagged address, if it has one."""
-    return cast(AnswerT, _translated(answer))
+    return cast(ResultT, _translated(answer))
 
 
-def _translated(answer: object) -> object:
-    match answer:
+def _translated(result: object) -> object:
+    match result:
         case Node():
-            return replace(answer, address=answer.tagged_addresses.get(WAN) or answer.address)
+            return replace(result, address=result.tagged_addresses.get(WAN) or result.address)
         case Service():
-            wan = answer.tagged_addresses.get(WAN)
-            return answer if wan is None else replace(answer, address=wan.address, port=wan.port or answer.port)
+            wan = result.tagged_addresses.get(WAN)
+            return result if wan is None else replace(result, address=wan.address, port=wan.port or result.port)
         case ServiceNode() | ServiceHealth():
-            return replace(answer, node=_translated(answer.node), service=_translated(answer.service))
+            return replace(result, node=_translated(result.node), service=_translated(result.service))
         case NodeServices() | NodeHealth():
-            return replace(answer, node=_translated(answer.node), services=_translated(answer.services))
+            return replace(result, node=_translated(result.node), services=_translated(result.services))
         case tuple():
-            return tuple(map(_translated, answer))
-    return answer
+            return tuple(map(_translated, result))
+    return result

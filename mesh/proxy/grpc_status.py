@@ -69,7 +69,7 @@ def status_of_reset(code: int) -> bytes:
     return _OF_RESETS.get(code, _INTERNAL)
 
 
-def grpc_answer(status: int, body: bytes, headers: Headers, code: bytes = b"") -> ResponseHead:
+def grpc_response(status: int, body: bytes, headers: Headers, code: bytes = b"") -> ResponseHead:
     """Build a gRPC response without a body: HTTP 200, with the gRPC status and message in the headers.
 
     `code` overrides the mapped status where gRPC has a more specific one.

@@ -42,7 +42,7 @@ from mesh.proxy.replies import (
     UNSENDABLE_RESPONSE,
     UPSTREAM_PROTOCOL_ERROR,
     Reply,
-    grpc_answer,
+    grpc_response,
     is_grpc,
     response_too_large,
 )
@@ -404,9 +404,9 @@ class Exchange(Attempt):
             self.informational(ResponseHead(100))
 
     def _start(self) -> None:
-        answer = self.plan.answer
-        if answer is not None:
-            self.fail(answer)
+        response = self.plan.answer
+        if response is not None:
+            self.fail(response)
             return
         route = self.plan.route
         if route is not None and route.mirrors and not self.request.upgrade:
@@ -576,7 +576,7 @@ class Exchange(Attempt):
             codec.must_close = True
         if is_grpc(self.request):
             headers = reply.headers + self.dispatcher.unreached if reply.unreached else reply.headers
-            head = grpc_answer(reply.status, body, headers, reply.grpc_status)
+            head = grpc_response(reply.status, body, headers, reply.grpc_status)
             body = b""
         else:
             headers = reply.typed_headers if body else reply.headers
@@ -616,7 +616,7 @@ class Exchange(Attempt):
                 if self.plan.filter_body is not None:
                     body = self.plan.filter_body(body, ended=ended)
                 data = self.near.codec.send_body(body) if body else b""
-                self._answer(data, len(body), ended=ended, trailers=trailers)
+                self._write_response(data, len(body), ended=ended, trailers=trailers)
                 return
             head, self._early_head = self._early_head, None
             if not self._retries_call(head, ended=ended, trailers=() if body else trailers):
@@ -679,9 +679,9 @@ class Exchange(Attempt):
             body = self.plan.filter_body(body, ended=ended)
         if body:
             data += codec.send_body(body)
-        self._answer(data, len(body), ended=ended, trailers=trailers)
+        self._write_response(data, len(body), ended=ended, trailers=trailers)
 
-    def _answer(self, data: bytes, body_bytes: int, *, ended: bool, trailers: Headers) -> None:
+    def _write_response(self, data: bytes, body_bytes: int, *, ended: bool, trailers: Headers) -> None:
         """Write an encoded part of the response to the caller."""
         near = self.near
         self.bytes_sent += body_bytes

@@ -45,7 +45,7 @@ _ORIGINAL_PATH = b"x-envoy-original-path"
 _ORIGINAL_HOST = b"x-envoy-original-host"
 
 
-class Answer(NamedTuple):
+class LocalResponse(NamedTuple):
     """A response that a route generates itself. `details` is Envoy's RESPONSE_CODE_DETAILS."""
 
     status: int
@@ -81,7 +81,7 @@ class Route:
     """
 
     __slots__ = (
-        "_answer", "_bounds", "abort", "cors", "delay", "direct", "host_name", "idle_s", "mirrors", "name",
+        "_bounds", "_local_response", "abort", "cors", "delay", "direct", "host_name", "idle_s", "mirrors", "name",
         "path_rewrite", "plain", "rate_limit", "reads_context", "request_s", "response_edits", "retry", "rule",
         "targets",
     )  # fmt: skip
@@ -106,10 +106,10 @@ class Route:
         self.abort = rule.abort
         self.cors = None if rule.cors is None else CorsRules(rule.cors)
         self.rate_limit = rule.rate_limit
-        self.direct: Answer | None = None
+        self.direct: LocalResponse | None = None
         self.targets = tuple[RouteTarget, ...]()  # a type checker would infer an always-empty type for `()`
         self.path_rewrite = _compile_rewrite(rule.action, match.path)
-        self._answer: Callable[[RequestHead], Answer] | None = None
+        self._local_response: Callable[[RequestHead], LocalResponse] | None = None
         levels = (rule, *outer)
         self.response_edits = compile_edits(*(level.response_headers for level in levels), response=True)
         match rule.action:
@@ -119,9 +119,9 @@ class Route:
                 self._redirects(redirect, compile_redirect(redirect, match.path, scheme, edge=edge))
             case DirectResponse() as direct:
                 headers = ((b"content-type", direct.content_type.encode()),) if direct.body else ()
-                answer = Answer(direct.status, direct.body.encode(), headers, "direct_response")
-                self.direct = answer
-                self._answer = lambda _: answer
+                response = LocalResponse(direct.status, direct.body.encode(), headers, "direct_response")
+                self.direct = response
+                self._local_response = lambda _: response
         edits: list[Edits | None] = [self.response_edits]
         for forwarded in self.targets:
             edits += (forwarded.request_edits, forwarded.response_edits)
@@ -143,7 +143,9 @@ class Route:
 
     def _redirects(self, redirect: Redirect, location: Callable[[RequestHead], bytes]) -> None:
         status = redirect.status
-        self._answer = lambda head: Answer(status, b"", ((b"location", location(head)),), "direct_response")
+        self._local_response = lambda head: LocalResponse(
+            status, b"", ((b"location", location(head)),), "direct_response"
+        )
 
     def choose(self, rng: random.Random) -> RouteTarget:
         """Pick a target at random, in proportion to the weights. The route must be one that forwards."""
@@ -153,9 +155,9 @@ class Route:
         bounds = self._bounds
         return targets[bisect_right(bounds, int(rng.random() * bounds[-1]))]
 
-    def answer(self, head: RequestHead) -> Answer | None:
+    def answer(self, head: RequestHead) -> LocalResponse | None:
         """Return the route's redirect or direct response, before `response_edits`, or None if it forwards."""
-        return None if self._answer is None else self._answer(head)
+        return None if self._local_response is None else self._local_response(head)
 
 
 def normalized_match(match: RouteMatch) -> RouteMatch:

@@ -7,27 +7,27 @@ import msgspec
 from mesh.proxy.target_report import TargetReport
 
 
-class Answers(msgspec.Struct, frozen=True):
+class ResponseCounts(msgspec.Struct, frozen=True):
     """Counters for the outcomes of a set of requests. The fields are those of `TargetReport`."""
 
     requests: int = 0
     errors: int = 0
     latencies: tuple[int, ...] = ()
 
-    def less(self, other: "Answers") -> "Answers":
+    def less(self, other: "ResponseCounts") -> "ResponseCounts":
         """Return the increase of these counters since the earlier reading `other`."""
         before = (*other.latencies, *(0,) * len(self.latencies))
-        return Answers(
+        return ResponseCounts(
             self.requests - other.requests,
             self.errors - other.errors,
             tuple(now - then for now, then in zip(self.latencies, before, strict=False)),
         )
 
-    def more(self, other: "Answers") -> "Answers":
+    def more(self, other: "ResponseCounts") -> "ResponseCounts":
         """Return the sum of both sets of counters."""
         size = max(len(self.latencies), len(other.latencies))
         one, two = ((*latencies, *(0,) * (size - len(latencies))) for latencies in (self.latencies, other.latencies))
-        return Answers(
+        return ResponseCounts(
             self.requests + other.requests, self.errors + other.errors, tuple(map(sum, zip(one, two, strict=True)))
         )
 
@@ -58,7 +58,7 @@ class Limits(msgspec.Struct, frozen=True):
     p99_ms_max: float
     requests_min: int
 
-    def problem(self, seen: Answers, bounds_ms: Sequence[float]) -> str:
+    def problem(self, seen: ResponseCounts, bounds_ms: Sequence[float]) -> str:
         """Describe the exceeded threshold (error rate or p99). Return "" if there is none or too few requests."""
         if seen.requests < self.requests_min:
             return ""
@@ -77,9 +77,9 @@ class Watch:
     """The total counters of one subset since the first reading. Workers may start, stop or reset their counters."""
 
     def __init__(self, subset: str) -> None:
-        self.seen = Answers()
+        self.seen = ResponseCounts()
         self._subset = subset
-        self._last: dict[str, Answers] = {}  # by worker
+        self._last: dict[str, ResponseCounts] = {}  # by worker
         self._knows_all = False
 
     def look(self, reports: Iterable[TargetReport], *, complete: bool) -> None:
@@ -87,12 +87,12 @@ class Watch:
         for report in reports:
             if report.target.rpartition(".")[0] != self._subset:
                 continue
-            now = Answers(report.requests, report.errors, report.latencies)
+            now = ResponseCounts(report.requests, report.errors, report.latencies)
             before = self._last.get(report.worker)
             if before is None and not self._knows_all:
                 before = now  # the counters may include requests from before the first reading
             if before is None or now.requests < before.requests:
-                before = Answers()
+                before = ResponseCounts()
             if now.requests > before.requests:
                 self.seen = self.seen.more(now.less(before))
             self._last[report.worker] = now

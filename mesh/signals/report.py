@@ -62,7 +62,7 @@ class Signals(msgspec.Struct, frozen=True):
     egress: tuple[EgressRow, ...] | None = None  # None unless it was requested; older agents never report it
 
 
-def answer(memory: Memory, asked: SignalsAsked) -> Signals:
+def build_report(memory: Memory, asked: SignalsAsked) -> Signals:
     """Build one agent's traffic report from its history of request counts.
 
     A caller and service that had traffic in the last hour, but not in the requested window, appear with zero counts.

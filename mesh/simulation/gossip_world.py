@@ -372,9 +372,9 @@ class GossipWorld(EventHeap):
             reply = peer.node.receive_stream(message, host.address, self._time_at(peer))
             if reply is not None:
                 peer.stream_bytes += len(reply)
-                answered_at = self.now + network.transfer_delay(target, host.name, len(reply))
-                if answered_at <= deadline:
-                    self.at(answered_at, self._give, host, answer, reply)
+                responded_at = self.now + network.transfer_delay(target, host.name, len(reply))
+                if responded_at <= deadline:
+                    self.at(responded_at, self._give, host, answer, reply)
 
         def answer(reply: bytes) -> None:
             if self.now <= deadline:

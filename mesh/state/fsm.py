@@ -71,8 +71,8 @@ class Fsm:
                 if (steps := bulk.steps(command)) is not None:
                     return self._deferred(index, data, bulk, steps)
             if isinstance(command, Transaction):
-                answer = transactions.apply(self.store, command, index, changed)
-                return Applied(index, not answer.errors, answer)
+                result = transactions.apply(self.store, command, index, changed)
+                return Applied(index, not result.errors, result)
             if isinstance(command, RestoreEnd):
                 chunks = self.store.restoration.end(command)
                 return SlowApply(lambda: self._restored(index, data, chunks, command.restore_id))

@@ -14,7 +14,6 @@ from mesh.model.intention import WILDCARD
 from mesh.model.kv import Lock
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, PeeringReport, exports_by_peer
 from mesh.model.query import (
-    AnswerT,
     Asks,
     FindAclToken,
     GetAclMode,
@@ -50,6 +49,7 @@ from mesh.model.query import (
     ListVirtualIps,
     MatchIntentions,
     OrderByDistance,
+    QueryResultT,
     ResolvePreparedQuery,
 )
 from mesh.model.session import Session
@@ -106,9 +106,9 @@ class Reading(msgspec.Struct, Generic[ValueT], frozen=True):
     watch_keys: tuple[WatchKey, ...]
 
 
-def run(store: Store, query: Asks[AnswerT]) -> Reading[AnswerT]:
+def run(store: Store, query: Asks[QueryResultT]) -> Reading[QueryResultT]:
     """Run any query of `mesh.model.query` on the store."""
-    reading: Reading[AnswerT] = _ANSWERERS[type(query)](store, query)
+    reading: Reading[QueryResultT] = _HANDLERS[type(query)](store, query)
     return reading
 
 
@@ -128,7 +128,7 @@ def position(store: Store, query: Asks[object]) -> Reading[None]:
     return _reading(None, index, *watch_keys)
 
 
-def run_in_steps(store: Store, query: Asks[AnswerT]) -> Sliced[Reading[AnswerT]]:
+def run_in_steps(store: Store, query: Asks[QueryResultT]) -> Sliced[Reading[QueryResultT]]:
     """Run any query in steps, between which the store may change. The result and its index belong to one state."""
     scan = SCANS.get(type(query))
     if scan is None:
@@ -139,7 +139,7 @@ def run_in_steps(store: Store, query: Asks[AnswerT]) -> Sliced[Reading[AnswerT]]
     return _reading((yield from scan.value(store, query)), index, *watch_keys)
 
 
-def _scanned(store: Store, query: Asks[AnswerT]) -> Reading[AnswerT]:
+def _scanned(store: Store, query: Asks[QueryResultT]) -> Reading[QueryResultT]:
     return finished(run_in_steps(store, query))
 
 
@@ -394,7 +394,7 @@ def _peerings(store: Store, query: ListPeerings) -> Reading[object]:
 
 
 # Each function takes the query type that it is stored under, which the dict's type cannot express.
-_ANSWERERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
+_HANDLERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
     **dict.fromkeys(SCANS, _scanned),
     ListServiceNodes: _service_nodes,
     GetNodeServices: _node_services,

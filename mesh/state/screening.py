@@ -176,10 +176,10 @@ def _transaction(store: Store, command: Transaction) -> Applied | None:
     positions = [position for position, one in enumerate(operations) if not _ends_unknown_session(store, one)]
     if not all(is_read(operations[position]) for position in positions):
         return None
-    answer = transactions.read(store, tuple(operations[position] for position in positions))
-    if answer.errors:
-        return failed_transaction(tuple(OperationError(positions[one.position], one.reason) for one in answer.errors))
-    return Applied(NOT_LOGGED, transaction=answer)
+    result = transactions.read(store, tuple(operations[position] for position in positions))
+    if result.errors:
+        return failed_transaction(tuple(OperationError(positions[one.position], one.reason) for one in result.errors))
+    return Applied(NOT_LOGGED, transaction=result)
 
 
 def _reservation(operation: Operation) -> str:

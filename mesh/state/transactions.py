@@ -53,11 +53,11 @@ def apply(store: Store, command: Transaction, index: int, changed: set[WatchKey]
     _require_few(command.operations)
     if len(command.operations) == 1:
         return _run(store, command.operations, index, changed)  # a failed operation changes nothing
-    answer = trial(store, command.operations, index)
-    if not answer.errors:
-        answer = _run(store, command.operations, index, changed)
-        assert not answer.errors, f"a transaction failed after it had succeeded on a copy: {answer.errors[0].reason}"
-    return answer
+    result = trial(store, command.operations, index)
+    if not result.errors:
+        result = _run(store, command.operations, index, changed)
+        assert not result.errors, f"a transaction failed after it had succeeded on a copy: {result.errors[0].reason}"
+    return result
 
 
 def trial(store: Store, operations: tuple[Operation, ...], index: int) -> TransactionAnswer:
@@ -96,14 +96,14 @@ def read_in_steps(store: Store, operations: tuple[Operation, ...]) -> Sliced[Tra
     if errors:
         return TransactionAnswer((), errors)
     trees: dict[int, Sliced[tuple[KvEntry, ...]]] = {}
-    answers: dict[int, TransactionAnswer] = {}
+    results: dict[int, TransactionAnswer] = {}
     for position, operation in enumerate(operations):
         if isinstance(operation, KvOperation) and reads_large_tree(store, operation):
             trees[position] = store.kv.rows_under(operation.key)
             next(trees[position])  # its first step fixes its view
         else:
-            answers[position] = _run(store, (operation,), 0, set())
-    errors = tuple(OperationError(at, error.reason) for at, answer in answers.items() for error in answer.errors)
+            results[position] = _run(store, (operation,), 0, set())
+    errors = tuple(OperationError(at, error.reason) for at, result in results.items() for error in result.errors)
     if errors:
         return TransactionAnswer((), errors)
     rows: list[ResultRow] = []
@@ -111,7 +111,7 @@ def read_in_steps(store: Store, operations: tuple[Operation, ...]) -> Sliced[Tra
         if position in trees:
             rows += yield from mapped((yield from trees[position]), lambda entry: ResultRow(kv=entry))
         else:
-            rows += answers[position].rows
+            rows += results[position].rows
     return TransactionAnswer(tuple(rows))
 
 

@@ -310,8 +310,8 @@ async def test_a_reload_applies_the_settings_that_need_no_restart(tmp_path, nurs
         await trio.to_thread.run_sync(lambda: wait_until(lambda: "configuration reloaded" in log.read_text()))
         assert set(json.loads(agent.get("/v1/agent/services"))) == {"new", "own"}
         assert "only after a restart: datacenter\n" in log.read_text()
-        answers = [agent.request(*each)[0] for each in (("GET", "/v1/catalog/nodes"), ("PUT", "/v1/kv/a"))]
-        assert answers == [429, 503]
+        responses = [agent.request(*each)[0] for each in (("GET", "/v1/catalog/nodes"), ("PUT", "/v1/kv/a"))]
+        assert responses == [429, 503]
         assert agent.request("GET", "/v1/status/leader")[0] == 200
         assert json.loads(agent.get("/v1/agent/self"))["Meta"]["rack"] == "9"
         await trio.to_thread.run_sync(lambda: wait_until(lambda: told.exists() and '"ID": "new"' in told.read_text()))

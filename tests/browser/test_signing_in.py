@@ -54,10 +54,10 @@ def test_a_token_shows_what_it_permits_and_an_expired_one_prompts_for_another(br
         visit.wait_text("You are not signed in")
         assert visit.page.get_by_role("link", name="Servers").count() == 0
         visit.page.get_by_role("link", name="Sign in").first.click()
-        for secret, answer in (("nonsense", "This token does not exist"), (SECRET, "Initial Management Token")):
+        for secret, response in (("nonsense", "This token does not exist"), (SECRET, "Initial Management Token")):
             visit.page.get_by_label("ACL token (secret ID)").fill(secret)
             visit.page.keyboard.press("Enter")
-            visit.wait_text(answer)
+            visit.wait_text(response)
         visit.page.get_by_role("link", name="ACLs").click()
         visit.page.get_by_role("link", name="New token").click()
         visit.page.get_by_label("Description").fill(MARKUP + TURNED)

@@ -47,9 +47,9 @@ class Client:
         self._connection.close()
 
     def put(self, path: str, body: object = None, *, method: str = "PUT") -> object:
-        status, answer = self.send(method, path, body, token=ROOT)
-        assert status == 200, f"{method} {path}: {status} {answer.decode()}"
-        return json.loads(answer) if answer else None
+        status, response = self.send(method, path, body, token=ROOT)
+        assert status == 200, f"{method} {path}: {status} {response.decode()}"
+        return json.loads(response) if response else None
 
 
 def policy(resource: str, level: str) -> str:

@@ -340,8 +340,8 @@ def test_a_single_block_in_a_file_is_read_as_a_list(mesh: Run, address: str, tmp
         }
     """)
     mesh("services", "register", str(file))
-    with urllib.request.urlopen(f"http://{address}/v1/agent/service/dashboard-sidecar-proxy") as answer:
-        (upstream,) = json.load(answer)["Proxy"]["Upstreams"]
+    with urllib.request.urlopen(f"http://{address}/v1/agent/service/dashboard-sidecar-proxy") as response:
+        (upstream,) = json.load(response)["Proxy"]["Upstreams"]
     assert (upstream["DestinationName"], upstream["LocalBindPort"]) == ("counting", 21079)
     mesh("services", "deregister", str(file))
 

@@ -45,14 +45,14 @@ def agents(tmp_path_factory):
 
 def ask(agent: AgentProcess, name: str) -> tuple[int, set[str]]:
     """The answer's code and its addresses."""
-    answer = dns.query.udp(dns.message.make_query(name, "A"), agent.address, port=DNS_PORT, timeout=20)
-    return answer.rcode(), {str(item) for records in answer.answer for item in records}
+    response = dns.query.udp(dns.message.make_query(name, "A"), agent.address, port=DNS_PORT, timeout=20)
+    return response.rcode(), {str(item) for records in response.answer for item in records}
 
 
 def places(agent: AgentProcess) -> list[tuple[str, str]]:
     """Each datacenter whose coordinates are known, and the first server there."""
-    answer = json.loads(agent.get("/v1/coordinate/datacenters"))
-    return [(one["Datacenter"], one["Coordinates"][0]["Node"]) for one in answer]
+    response = json.loads(agent.get("/v1/coordinate/datacenters"))
+    return [(one["Datacenter"], one["Coordinates"][0]["Node"]) for one in response]
 
 
 def test_each_datacenter_has_its_own_state_and_every_agent_reaches_both(agents):

@@ -78,7 +78,7 @@ def test_typical_manifests_take_effect(mesh):
 
     # only mTLS in `production`
     plain = {name: mesh.plain(name) for name in ("vault", "orders-v1")}
-    mesh.wait(lambda: all(answers() for answers in plain.values()))
+    mesh.wait(lambda: all(responses() for responses in plain.values()))
     mesh.mesh("apply", "-f", "-", stdin=STRICT)
     mesh.wait(lambda: not plain["vault"]())
     assert plain["orders-v1"]()

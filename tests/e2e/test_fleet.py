@@ -326,8 +326,8 @@ async def test_connections_never_wait_for_a_worker_that_the_next_agent_does_not_
     with trio.fail_after(READY_S):
         while not streams:
             await trio.sleep(0.01)
-    answers = await trio.to_thread.run_sync(lambda: {get(host.address, OUTBOUND, peer=peer)[0] for peer in streams})
-    assert answers == {200}
+    responses = await trio.to_thread.run_sync(lambda: {get(host.address, OUTBOUND, peer=peer)[0] for peer in streams})
+    assert responses == {200}
     for stream in streams:
         stream.close()
 

@@ -41,8 +41,8 @@ def route(mesh):
 def answered_by(mesh, count=1, *metadata):
     """Make calls on one connection, and count them by the application or the gRPC status that responds."""
     with mesh.client("shop") as client:
-        answers = [client.answer(client.call(b"/a.Echo/Say", *metadata)) for _ in range(count)]
-        return Counter(answer.headers.get(b"x-app", answer.grpc_status).decode() for answer in answers)
+        responses = [client.answer(client.call(b"/a.Echo/Say", *metadata)) for _ in range(count)]
+        return Counter(response.headers.get(b"x-app", response.grpc_status).decode() for response in responses)
 
 
 def test_calls_of_one_connection_are_shared_by_weight(mesh, route):

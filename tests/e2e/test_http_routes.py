@@ -56,8 +56,8 @@ def route(mesh):
 
 
 def answered_by(mesh, path, **headers):
-    answer = mesh.ask(path, of="shop", headers=headers)
-    return answer.app or answer.status
+    response = mesh.ask(path, of="shop", headers=headers)
+    return response.app or response.status
 
 
 def test_a_route_leads_to_another_service(mesh, route):
@@ -203,8 +203,8 @@ def test_requests_are_redirected(mesh, route, redirect, status, location):
   - matches: [{{path: {{value: /from}}}}]
     filters: [{{type: RequestRedirect, requestRedirect: {{{redirect}}}}}]
 """)
-    answer = mesh.ask("/from/x", of="shop")
-    assert (answer.status, answer.headers["location"]) == (status, location)
+    response = mesh.ask("/from/x", of="shop")
+    assert (response.status, response.headers["location"]) == (status, location)
 
 
 MARKED = """\

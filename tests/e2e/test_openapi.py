@@ -254,8 +254,8 @@ def test_a_wrong_method_gets_the_allowed_methods(asker, operations):
         allowed.setdefault(operation.target(), {"OPTIONS"}).add(operation.method)
     for target, methods in allowed.items():
         for method in {"GET", "PUT", "POST", "DELETE", "PATCH"} - methods:
-            answer = asker.ask(method, target, None, 405, f"method {method} not allowed")
-            assert set(answer.headers["Allow"].split(",")) == methods
+            response = asker.ask(method, target, None, 405, f"method {method} not allowed")
+            assert set(response.headers["Allow"].split(",")) == methods
         assert set(asker.ask("OPTIONS", target, None, 200, "$").headers["Allow"].split(",")) == methods
 
 

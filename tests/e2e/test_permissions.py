@@ -53,10 +53,10 @@ def passing(world: World, method: str, pattern: str) -> set[tuple[str, str]]:
     )  # who changes something comes last
     for right in order:
         if pattern in ENDLESS:
-            answer = world.begin(method, path, world.tokens[right])
+            response = world.begin(method, path, world.tokens[right])
         else:
-            answer = world.client.send(method, path, body, token=world.tokens[right])
-        if not is_denied(answer) and (permission.without == "refused" or answer != shown_to_nobody):
+            response = world.client.send(method, path, body, token=world.tokens[right])
+        if not is_denied(response) and (permission.without == "refused" or response != shown_to_nobody):
             found.add(right)
     if permission.without == "refused" and not is_denied(shown_to_nobody):
         found.add(("", ""))
@@ -118,8 +118,8 @@ def test_services_from_files_are_registered_with_the_config_file_token(one_of_ea
 
     def sends(path: str) -> bytes:
         with closing(Client(host)) as client, suppress(OSError):
-            status, answer = client.send("GET", path, token=ROOT)
-            return answer if status == 200 else b""
+            status, response = client.send("GET", path, token=ROOT)
+            return response if status == 200 else b""
         return b""
 
     def is_there(service: str) -> bool:

@@ -164,8 +164,8 @@ def test_explain_fetches_no_keys_for_a_proposed_resource(mesh, server):
     rules = {"jwtRules": [{"issuer": ISSUER, "jwksUri": f"http://{mesh.agent.address}:18999/keys"}]}
     header = quote(b"Authorization: Bearer " + token())
     body = manifest("RequestAuthentication", rules).encode()
-    _status, answer = mesh.agent.request("POST", f"{EXPLAIN}&header={header}", body)
-    assert "not fetched until the resource is applied" in json.loads(answer)["DecidedBy"]
+    _status, response = mesh.agent.request("POST", f"{EXPLAIN}&header={header}", body)
+    assert "not fetched until the resource is applied" in json.loads(response)["DecidedBy"]
     assert server.seen == 0
 
 

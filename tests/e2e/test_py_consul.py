@@ -92,9 +92,9 @@ def test_sessions_and_locks_work(client):
 def test_transactions_work(client):
     put = {"KV": {"Verb": "set", "Key": "a", "Value": "dmFsdWU=", "Flags": 7}}
     get = {"KV": {"Verb": "get", "Key": "a"}}
-    answer = client.txn.put([put, get])
-    assert answer["Errors"] is None
-    assert [row["KV"]["Value"] for row in answer["Results"]] == [None, "dmFsdWU="]
+    response = client.txn.put([put, get])
+    assert response["Errors"] is None
+    assert [row["KV"]["Value"] for row in response["Results"]] == [None, "dmFsdWU="]
     with pytest.raises(ConsulException, match="index is stale"):
         client.txn.put([{"KV": {"Verb": "delete", "Key": "a"}}, {"KV": {"Verb": "cas", "Key": "b", "Index": 3}}])
     assert client.kv.get("a")[1]["Value"] == b"value"

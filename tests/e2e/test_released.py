@@ -75,8 +75,8 @@ def test_log_entries_give_the_same_results_as_in_the_released_version(release: s
     )
     assert len(logs) > 50
     for log in logs:
-        answers, fsm = replayed(log)
-        for (index, data), now, was in zip(log.entries, answers, log.answers, strict=True):
+        responses, fsm = replayed(log)
+        for (index, data), now, was in zip(log.entries, responses, log.answers, strict=True):
             assert now == was, f"entry {index} was answered {was} and is {now}: {data[:500]!r}"
         assert_kept(raw_frames(log.state), raw_frames(b"".join(fsm.snapshot()())))
 

@@ -110,7 +110,7 @@ def test_a_failing_instance_is_ejected_and_only_workers_report_it(mesh, apply, p
 def test_strict_takes_no_plain_connection_in_its_namespace(mesh, apply):
     mesh.mesh("apply", "-f", "-", stdin=PERMISSIVE)
     plain = {name: mesh.plain(name) for name in ("vault", "inventory-v1")}
-    mesh.wait(lambda: all(answers() for answers in plain.values()))
+    mesh.wait(lambda: all(responses() for responses in plain.values()))
     apply(STRICT)
     mesh.wait(lambda: not plain["vault"]())
     assert plain["inventory-v1"]()

@@ -78,10 +78,10 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 
 def test_an_anonymous_caller_sees_little_and_an_invalid_token_is_an_error(agent):
-    answers = {"kv/other": 403, "catalog/services": 200, "kv/?recurse": 404, "status/leader": 200}
-    assert {path: agent.ask("GET", path, headers={}).status for path in answers} == answers
+    responses = {"kv/other": 403, "catalog/services": 200, "kv/?recurse": 404, "status/leader": 200}
+    assert {path: agent.ask("GET", path, headers={}).status for path in responses} == responses
     assert agent.ask("GET", "catalog/services", headers={}).body == {}
-    for path in answers:
+    for path in responses:
         said = agent.ask("GET", path, UNKNOWN)
         if path != "status/leader":
             assert (said.status, "ACL not found" in said.body) == (403, True), path

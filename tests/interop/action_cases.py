@@ -158,5 +158,5 @@ def make_request(rng):
     answered = [f"{name}: {rng.choice(('r', 'r1, r2'))}" for name in _some(rng, _RESPONSE_NAMES, 3)]
     if rng.random() < 0.2:
         answered.append("access-control-allow-origin: https://theirs")
-    answer = (f"HTTP/1.1 {status} X", *answered, "content-length: 0")
-    return "\r\n".join((*lines, "", "")).encode(), "\r\n".join((*answer, "", "")).encode()
+    response = (f"HTTP/1.1 {status} X", *answered, "content-length: 0")
+    return "\r\n".join((*lines, "", "")).encode(), "\r\n".join((*response, "", "")).encode()

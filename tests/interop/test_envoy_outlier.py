@@ -146,10 +146,10 @@ def test_envoy_and_mesh_count_and_eject_alike(tmp_path):
                 told = []
                 for _ in range(REQUESTS):
                     host = rng.randrange(count)
-                    answer = rng.choice(ANSWERS[4:] if rng.random() < bad else ANSWERS)
-                    told.append((host, answer))
-                    _tell(detector, host, answer, 0.0, alive=host < count - 1)
-                    _send(peer, name, host, answer)
+                    response = rng.choice(ANSWERS[4:] if rng.random() < bad else ANSWERS)
+                    told.append((host, response))
+                    _tell(detector, host, response, 0.0, alive=host < count - 1)
+                    _send(peer, name, host, response)
                     assert _ejected(peer, name) == [detector.is_ejected(str(number)) for number in range(count)], told
                 counters = _counters(peer, name)
                 ours = _counted(detector)
@@ -200,9 +200,9 @@ def _batch_agrees(rng, peer, name, policy):
     for host in range(marker):
         bad = rng.random()
         for _ in range(rng.randint(4, 12)):
-            answer = "500" if rng.random() < bad else "200"
-            _send(peer, name, host, answer)
-            _tell(detector, host, answer, 0.1, alive=True)
+            response = "500" if rng.random() < bad else "200"
+            _send(peer, name, host, response)
+            _tell(detector, host, response, 0.1, alive=True)
     _send(peer, name, marker, "503")
     _tell(detector, marker, "503", 0.1, alive=True)
     if time.monotonic() - began > 0.7 * policy.interval_s:

@@ -78,12 +78,12 @@ def test_envoy_and_mesh_retry_the_same_requests(tmp_path):
         with envoy(tmp_path, clusters, [_route("alive"), _route("dead")]) as peer:
             counted = dict.fromkeys(("alive", "dead"), (0, 0))
             for _ in range(REQUESTS):
-                headers, answer = _overrides(rng), rng.choice(ANSWERS)
-                name = "dead" if answer == "refused" else "alive"
-                if answer == "slow":
+                headers, response = _overrides(rng), rng.choice(ANSWERS)
+                name = "dead" if response == "refused" else "alive"
+                if response == "slow":
                     headers["x-envoy-upstream-rq-per-try-timeout-ms"] = "10"
-                peer.get(f"/{name}", answer, **headers)
+                peer.get(f"/{name}", response, **headers)
                 counters = peer.counters(f"cluster.{name}.upstream_rq_retry")
                 now = (counters[""], counters["_limit_exceeded"])
                 before, counted[name] = counted[name], now
-                assert (now[0] - before[0], now[1] - before[1]) == _expected(headers, answer), (headers, answer)
+                assert (now[0] - before[0], now[1] - before[1]) == _expected(headers, response), (headers, response)

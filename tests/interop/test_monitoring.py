@@ -68,8 +68,8 @@ class Prometheus:
     def ask(self, path: str, **params: str) -> object:
         url = f"{self._url}/{path}?{urllib.parse.urlencode(params)}"
         try:
-            with urllib.request.urlopen(url, timeout=10) as answer:
-                return json.load(answer)["data"]
+            with urllib.request.urlopen(url, timeout=10) as response:
+                return json.load(response)["data"]
         except urllib.error.HTTPError as error:
             if error.code == 503:  # it has only just begun
                 raise

@@ -21,7 +21,7 @@ import trio
 from agent.gossip.driver import GossipDriver
 from mesh.gossip.config import LAN
 from mesh.gossip.events import GossipEvent, QueryReceived, UserEventReceived
-from mesh.gossip.internal_queries import KeyAnswer, encode_key_request
+from mesh.gossip.internal_queries import KeyResponse, encode_key_request
 from tests.support.agents import processes
 from tests.support.host.namespaces import hosts, needs_namespaces
 from tests.support.host.needs import needs
@@ -291,7 +291,7 @@ async def rotate_keys(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
     assert await serfs[0].run("keys", f"-install={text(NEW_KEY)}") == 0
     used = await meshes[0].query("_serf_use-key", encode_key_request(NEW_KEY), wants_ack=True, relay_factor=2)
     assert used.acks == used.answers.keys() == {member.name for member in meshes[0].members()}
-    assert all(KeyAnswer.decode(answer).succeeded for answer in used.answers.values())
+    assert all(KeyResponse.decode(response).succeeded for response in used.answers.values())
     assert await serfs[0].run("keys", f"-remove={text(KEY)}") == 0
     assert f"{text(NEW_KEY)}  [10/10]" in await serfs[1].output("keys", "-list")
 

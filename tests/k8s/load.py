@@ -65,9 +65,9 @@ def writes(over, pause_s):
             acknowledged.append(key)
         else:
             refused += 1
-    while (answer := ask(AGENT, "GET", f"/v1/kv/{prefix}?keys&consistent"))[0] != 200:
+    while (response := ask(AGENT, "GET", f"/v1/kv/{prefix}?keys&consistent"))[0] != 200:
         time.sleep(1)
-    lost = sorted(set(acknowledged) - set(json.loads(answer[1])))
+    lost = sorted(set(acknowledged) - set(json.loads(response[1])))
     return {"acknowledged": len(acknowledged), "lost": lost, "refused": refused, "longest_gap_s": round(gap_s, 1)}
 
 

@@ -363,14 +363,14 @@ class World:
 
     def _answer_reads(self, host: Host, node: Peer) -> None:
         left = []
-        for index, floor, answer in host.confirmed:
+        for index, floor, response in host.confirmed:
             if index > node.log.applied:
-                left.append((index, floor, answer))
+                left.append((index, floor, response))
                 continue
             assert index >= floor, f"13: {host.name} read at {index}, but {floor} was acknowledged before"
             self.reads_done += 1
-            if answer is not None:
-                answer()
+            if response is not None:
+                response()
         host.confirmed = left
 
     def _start_write(self, host: Host, write: Write) -> None:

@@ -67,7 +67,9 @@ class Replica:
             return DENIED
         reading = queries.run(self.store, topic.query)
         try:
-            value = self.guard.seen(rights, topic.query, q.Answer(reading.value, q.ReadMeta(reading.index))).value
+            value = self.guard.seen(
+                rights, topic.query, q.IndexedResult(reading.value, q.ReadMeta(reading.index))
+            ).value
         except MeshError:
             return DENIED
         return tuple(map(sidecar_row, value)) if topic.for_sidecars else value

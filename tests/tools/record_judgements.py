@@ -58,11 +58,11 @@ def _noting(self: Fsm, index: int, data: bytes, result: CommandResult) -> Comman
 
 def replayed(log: Judged) -> tuple[list[bool | None], Fsm]:
     """What this version answers to the log, and the state it comes to."""
-    fsm, answers = Fsm(Store()), []
+    fsm, responses = Fsm(Store()), []
     for index, data in log.entries:
         result = fsm.apply(index, data)
-        answers.append(answer_of(result if isinstance(result, CommandResult) else result.work()()))
-    return answers, fsm
+        responses.append(answer_of(result if isinstance(result, CommandResult) else result.work()()))
+    return responses, fsm
 
 
 def restores() -> list[Judged]:
@@ -82,10 +82,10 @@ def pytest_sessionfinish() -> None:
     logs = []
     for log in [log for _, log in _kept.values()] + restores():
         try:
-            answers, fsm = replayed(log)
+            responses, fsm = replayed(log)
         except AssertionError:  # the test began in the middle
             continue
-        if answers == log.answers and sum(len(data) for _, data in log.entries) < LOG_BYTES_MAX:
+        if responses == log.answers and sum(len(data) for _, data in log.entries) < LOG_BYTES_MAX:
             log.state = b"".join(fsm.snapshot()())
             logs.append(log)
     Path(os.environ["JUDGEMENTS"]).write_bytes(lzma.compress(msgspec.msgpack.encode(logs)))

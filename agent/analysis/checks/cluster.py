@@ -65,7 +65,7 @@ class Usage(msgspec.Struct, frozen=True):
     available: int = 0
 
 
-class HostAnswer(msgspec.Struct, rename="pascal", frozen=True):
+class HostResponse(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/agent/host."""
 
     memory: Usage | None
@@ -230,7 +230,7 @@ def files_finding(group: str, limit: int) -> Finding:
     return Finding(group, "files", "warning", text, "set LimitNOFILE=65536 in the agent's systemd unit and restart it")
 
 
-def of_host(answer: HostAnswer) -> Iterator[Finding]:
+def of_host(answer: HostResponse) -> Iterator[Finding]:
     """Check the free disk space and memory on the agent's host."""
     if answer.disk is not None:
         yield of_disk("agent", answer.disk)

@@ -85,7 +85,7 @@ class PolicyChecks:
         sources = await self._sources(backend, proposed, ReadOptions())
         resources, members = [entry for entry in stored.values() if entry.kind == RESOURCE], self._members()
         others = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in _OTHER_KINDS]
-        entries = by_name(entry for answer in others for entry in answer.value) | dict(stored)
+        entries = by_name(entry for result in others for entry in result.value) | dict(stored)
         return await computed(
             stored,
             lambda: (

@@ -13,7 +13,7 @@ from agent.api.query_descriptions import FLAG
 from agent.config.acl import Acl
 from agent.definitions.acl_token import TOKEN_FIELDS, Links, read_changed_token, read_new_token
 from agent.http.permission import ANYBODY, by_agent, by_servers
-from agent.http.request import Answer, ApiRequest, ApiResponse, json_response
+from agent.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
 from agent.parsing.strict_json import MalformedJson
 from agent.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall
 from agent.state.backend import Backend
@@ -95,23 +95,23 @@ class TokensApi(AclFamily):
         query=(*FRESH, "expanded"),
         parameters={"expanded": (FLAG, "Include the token's policies and roles")},
         answer=Token,
-        others=(Answer(200, ExpandedToken),),
+        others=(ResponseSpec(200, ExpandedToken),),
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         accessor = request.capture("id", "Bad request: Missing token ID")
         rows, result = await self._whole(request, accessor)
         if not rows:
             raise UnknownToken(_MISSING, code=Code.ACL_OBJECT_NOT_FOUND)
-        return await self._answer_token(request, rows[0], result)
+        return await self._token_response(request, rows[0], result)
 
     @route("GET /v1/acl/token/self", "Read the caller's token", ANYBODY, query=FRESH, answer=Token)
     async def _get_own(self, request: ApiRequest) -> ApiResponse:
         found, result = await self._read(request, FindAclToken(request.token))
         if found is None:
             raise UnknownToken
-        return await self._answer_token(request, replace(found, secret=request.token or found.secret), result)
+        return await self._token_response(request, replace(found, secret=request.token or found.secret), result)
 
-    async def _answer_token(self, request: ApiRequest, token: AclToken, result: ReadResult) -> ApiResponse:
+    async def _token_response(self, request: ApiRequest, token: AclToken, result: ReadResult) -> ApiResponse:
         policies, roles = await self._rows(AclPolicy), await self._rows(AclRole)
         names = {row.policy_id: row.name for row in policies}
         shape = token_shape(token, names, {row.role_id: row.name for row in roles})
@@ -214,7 +214,9 @@ class TokensApi(AclFamily):
         """Return the stored token with this accessor ID, or None."""
         return next(iter((await self._whole(request, accessor))[0]), None)
 
-    @route("DELETE /v1/acl/token/:id", "Delete a token", by_agent("acl", "write"), answer=bool, others=(Answer(404),))
+    @route(
+        "DELETE /v1/acl/token/:id", "Delete a token", by_agent("acl", "write"), answer=bool, others=(ResponseSpec(404),)
+    )
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         accessor = request.capture("id", "Bad request: Missing token ID")
         if accessor == ANONYMOUS_ACCESSOR:

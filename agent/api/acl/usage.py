@@ -83,13 +83,13 @@ class AclUsageApi(StateFamily):
         accessor, only_refused = request.params.get("accessor"), request.params.flag("refused")
         notes = await self._notes(request.token)
         rules = (await self._agents_own.read(ListIntentions(), ReadOptions())).value
-        answer: AclUsage = {
+        result: AclUsage = {
             "Uses": [
                 _shape(note) for note in notes if accessor in ("", note.accessor) and (note.refused or not only_refused)
             ],
             "CallsWithoutIntention": _undecided(await self._edges(SINCE_S), rules),
         }
-        return json_response(answer)
+        return json_response(result)
 
 
 def _shape(note: Note) -> Use:

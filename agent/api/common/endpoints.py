@@ -6,7 +6,7 @@ from typing import Any, ClassVar, TypedDict, TypeVar, Unpack, get_args
 from msgspec.structs import replace
 
 from agent.http.permission import Permission, Precheck
-from agent.http.request import Answer, ApiRequest, Described, Method, Reply, Route
+from agent.http.request import ApiRequest, Described, Method, Reply, ResponseSpec, Route
 
 _HandlerT = TypeVar("_HandlerT", bound=Callable[[Any, ApiRequest], Reply])
 _METHODS: Mapping[str, Method] = {method: method for method in get_args(Method)}
@@ -22,7 +22,7 @@ class _Details(TypedDict, total=False):
     body: tuple[str, ...]
     body_schema: Callable[[], Mapping[str, object]]
     answer: object
-    others: tuple[Answer, ...]
+    others: tuple[ResponseSpec, ...]
     headers: tuple[str, ...]
 
 

@@ -30,7 +30,7 @@ from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.errors import CODE_HEADER, Code, MeshError
 from mesh.model.acl import ANONYMOUS_SECRET
-from mesh.model.query import AnswerT, Asks, ReadMeta, ReadOptions
+from mesh.model.query import Asks, QueryResultT, ReadMeta, ReadOptions
 from mesh.model.slices import Sliced, fits_one_step
 
 RowT = TypeVar("RowT")
@@ -40,8 +40,10 @@ ShapeT = TypeVar("ShapeT", bound=Mapping[str, object])
 BODY_KEPT_BYTES_MAX = 64 * 1024  # the largest response body that is cached
 KEPT_BYTES_MAX = 8 * 1024 * 1024  # the cache size of one endpoint family
 KEPT_MIN = 256  # this many responses stay cached regardless of size (up to 32 MiB)
-ANSWER_BYTES = 1024  # overhead per cached response; its body counts twice because the encoded form is kept too
-ASKED_MAX = KEPT_BYTES_MAX // ANSWER_BYTES
+RESPONSE_OVERHEAD_BYTES = (
+    1024  # overhead per cached response; its body counts twice because the encoded form is kept too
+)
+ASKED_MAX = KEPT_BYTES_MAX // RESPONSE_OVERHEAD_BYTES
 SHARED_BYTES_MAX = 64 * 1024 * 1024  # large bodies that one endpoint family keeps for a second, for identical requests
 _PLAIN_FILTER_CHARS_MAX = 256  # a longer `?filter=`, or one with a regular expression, always runs in slices
 
@@ -144,7 +146,7 @@ class Given:
 
 
 def _kept_bytes(response: ApiResponse) -> int:
-    return ANSWER_BYTES + 2 * len(response.body)
+    return RESPONSE_OVERHEAD_BYTES + 2 * len(response.body)
 
 
 class StateFamily(Endpoints):
@@ -157,7 +159,9 @@ class StateFamily(Endpoints):
         self._cache = cache
         self._datacenter = datacenter
         self._given = Given()
-        self._bodies: SharedWork[LargeBody] = SharedWork(lambda body: len(body.data) + ANSWER_BYTES, SHARED_BYTES_MAX)
+        self._bodies: SharedWork[LargeBody] = SharedWork(
+            lambda body: len(body.data) + RESPONSE_OVERHEAD_BYTES, SHARED_BYTES_MAX
+        )
 
     def _backend(self, request: ApiRequest) -> Backend:
         """Return a backend that reads and writes with the request's ACL token."""
@@ -168,22 +172,22 @@ class StateFamily(Endpoints):
         near = request.params.get("near")
         return self._node_name if near == "_agent" else near
 
-    def _answer(
-        self, request: ApiRequest, query: Asks[AnswerT], respond: Callable[[AnswerT, ReadResult], Reply]
+    def _respond(
+        self, request: ApiRequest, query: Asks[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> Reply:
         """Run a state query and return the response that the function `respond` builds from its result.
 
         If the query has to wait, return an awaitable of that response instead.
         """
         found = self._at_hand(request, query)
-        return self._answer_later(request, query, respond) if found is None else respond(*found)
+        return self._respond_async(request, query, respond) if found is None else respond(*found)
 
-    async def _answer_later(
-        self, request: ApiRequest, query: Asks[AnswerT], respond: Callable[[AnswerT, ReadResult], Reply]
+    async def _respond_async(
+        self, request: ApiRequest, query: Asks[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> ApiResponse:
         return await ready(respond(*await self._read(request, query)))
 
-    def _at_hand(self, request: ApiRequest, query: Asks[AnswerT]) -> tuple[AnswerT, ReadResult] | None:
+    def _at_hand(self, request: ApiRequest, query: Asks[QueryResultT]) -> tuple[QueryResultT, ReadResult] | None:
         """Run a state query without waiting, and return its result and metadata. Return None if it would have to wait.
 
         Most reads on a server need no waiting. Raise InvalidRequest for invalid read options.
@@ -191,13 +195,13 @@ class StateFamily(Endpoints):
         options = request.read_options()
         if options.min_index or (self._cache is not None and request.params.has("cached")):
             return None
-        answer = self._backend(request).read_at_once(query, options)
-        if answer is None:
+        result = self._backend(request).read_at_once(query, options)
+        if result is None:
             return None
-        meta = _told(request, answer.meta) if answer.meta.is_less else answer.meta
-        return answer.value, ReadResult(meta, options)
+        meta = _told(request, result.meta) if result.meta.is_less else result.meta
+        return result.value, ReadResult(meta, options)
 
-    async def _read(self, request: ApiRequest, query: Asks[AnswerT]) -> tuple[AnswerT, ReadResult]:
+    async def _read(self, request: ApiRequest, query: Asks[QueryResultT]) -> tuple[QueryResultT, ReadResult]:
         """Run a state query with the request's ACL token and read options, and return its result and metadata.
 
         Raise InvalidRequest for invalid parameters, Unreachable if no server can be reached, and NoLeader if the read
@@ -210,10 +214,10 @@ class StateFamily(Endpoints):
         if self._cache is not None and request.params.has("cached"):
             kept, use = await self._cache.read(query, options, datacenter=self._datacenter, token=request.token)
             return kept.value, ReadResult(_told(request, kept.meta), options, use)
-        answer = await self._backend(request).read(query, options)
-        return answer.value, ReadResult(_told(request, answer.meta), options)
+        result = await self._backend(request).read(query, options)
+        return result.value, ReadResult(_told(request, result.meta), options)
 
-    def _answer_rows(
+    def _respond_with_rows(
         self, request: ApiRequest, query: Asks[tuple[RowT, ...]], shape: Callable[[RowT], ShapeT], kind: RowKind
     ) -> Reply:
         """Run a state query and respond with its results as a JSON list, filtered by `?filter=` if that is given.
@@ -221,7 +225,7 @@ class StateFamily(Endpoints):
         `shape` is the function that converts one result to JSON. `kind` is the type of the results, which determines
         the fields that the filter may use.
         """
-        return self._answer(
+        return self._respond(
             request, query, lambda rows, result: self._rows_response(request, rows, result, shape, kind, is_kept=True)
         )
 

@@ -20,6 +20,6 @@ class Shared(Generic[ValueT]):
     async def __call__(self) -> ValueT:
         """Return the cached result, or call the wrapped function if the result has expired. Errors are not cached."""
         if self._last is None or self._last[0] <= trio.current_time() - KEPT_S:
-            answer = await self._ask()
-            self._last = trio.current_time(), answer
+            result = await self._ask()
+            self._last = trio.current_time(), result
         return self._last[1]

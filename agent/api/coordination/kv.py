@@ -18,10 +18,10 @@ from agent.http.request import (
     BODY_BYTES_MAX,
     NOT_FOUND,
     READ,
-    Answer,
     ApiRequest,
     ApiResponse,
     Reply,
+    ResponseSpec,
     Route,
     json_response,
     require_applied,
@@ -71,8 +71,8 @@ class KvApi(StateFamily):
         },
         answer=list[answers.KvPair],
         others=(
-            Answer(shape=list[str], when="With `keys`: the key names"),
-            Answer(content_type=_RAW_TYPE, when="With `raw`: the value"),
+            ResponseSpec(shape=list[str], when="With `keys`: the key names"),
+            ResponseSpec(content_type=_RAW_TYPE, when="With `raw`: the value"),
             NOT_FOUND,
         ),
     )
@@ -82,11 +82,11 @@ class KvApi(StateFamily):
             separator = params.get("separator") or params.get("seperator")  # Consul accepts the misspelling
             # Without a prefix, an empty result is an empty list instead of a 404.
             respond = partial(self._list_response, request, str, always=not key)
-            return self._answer(request, ListKvKeys(prefix=key, separator=separator), respond)
+            return self._respond(request, ListKvKeys(prefix=key, separator=separator), respond)
         if params.has("recurse"):
-            return self._answer(request, ListKv(prefix=key), partial(self._list_response, request, kv_shape))
+            return self._respond(request, ListKv(prefix=key), partial(self._list_response, request, kv_shape))
         _require_key(key)
-        return self._answer(request, GetKv(key=key), _raw_response if params.has("raw") else self._entry_response)
+        return self._respond(request, GetKv(key=key), _raw_response if params.has("raw") else self._entry_response)
 
     def _list_response(
         self,

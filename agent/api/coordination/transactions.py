@@ -20,9 +20,9 @@ from agent.http.request import (
     BODY_BYTES_MAX,
     JSON_TYPE,
     READ_HEADERS,
-    Answer,
     ApiRequest,
     ApiResponse,
+    ResponseSpec,
     Route,
     json_response,
     query_headers,
@@ -131,7 +131,7 @@ class TransactionsApi(StateFamily):
         body=(),
         body_schema=_body_schema,
         answer=TransactionResult,
-        others=(Answer(409, TransactionFailure, "Rolled back; lists the failed operations"),),
+        others=(ResponseSpec(409, TransactionFailure, "Rolled back; lists the failed operations"),),
         headers=(*READ_HEADERS[1:], WARNING),
     )
     async def _run(self, request: ApiRequest) -> ApiResponse:
@@ -158,8 +158,8 @@ class TransactionsApi(StateFamily):
         if all(is_read(operation) for operation in operations):
             # Transactions never block, so ignore the request's index and omit X-Consul-Index.
             options = replace(request.read_options(), min_index=0)
-            answer = await self._backend(request).read(ReadTransaction(operations), options)
-            return await _response(answer.value, query_headers(answer.meta, options)[1:])
+            result = await self._backend(request).read(ReadTransaction(operations), options)
+            return await _response(result.value, query_headers(result.meta, options)[1:])
         try:
             applied = await self._backend(request).apply(Transaction(operations))
         except TooNew:  # retry in the format of older servers, as /v1/catalog/register does
@@ -183,18 +183,20 @@ def _as_first_released(operation: Operation) -> Operation:
     return operation
 
 
-async def _response(answer: TransactionAnswer, headers: tuple[tuple[str, str], ...] = ()) -> ApiResponse:
-    if answer.errors:
-        errors: list[TransactionError] = [{"OpIndex": error.position, "What": error.reason} for error in answer.errors]
+async def _response(response: TransactionAnswer, headers: tuple[tuple[str, str], ...] = ()) -> ApiResponse:
+    if response.errors:
+        errors: list[TransactionError] = [
+            {"OpIndex": error.position, "What": error.reason} for error in response.errors
+        ]
         failure: TransactionFailure = {"Results": None, "Errors": errors}
-        codes = [code_of_text(error.reason) for error in answer.errors]
+        codes = [code_of_text(error.reason) for error in response.errors]
         code = Code.PERMISSION_DENIED if Code.PERMISSION_DENIED in codes else codes[0]
         return json_response(failure, status=409, headers=(*headers, (CODE_HEADER, code)))
-    if not fits_one_step(answer.rows):
-        rows = await run_sliced(json_list(answer.rows, _row_shape))
+    if not fits_one_step(response.rows):
+        rows = await run_sliced(json_list(response.rows, _row_shape))
         body = await run_sliced(enclosed(b'{"Results":', rows, b',"Errors":null}'))
         return ApiResponse(200, body.data, JSON_TYPE, headers)
-    result: TransactionResult = {"Results": [_row_shape(row) for row in answer.rows], "Errors": None}
+    result: TransactionResult = {"Results": [_row_shape(row) for row in response.rows], "Errors": None}
     return json_response(result, headers=headers)
 
 

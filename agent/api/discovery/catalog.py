@@ -71,7 +71,7 @@ class CatalogApi(StateFamily):
         if request.params.get("filter"):
             return self._filtered_services(request)
         query = of_peer(request.params.get("peer"), ListServices(node_meta=request.params.node_meta()))
-        return self._answer(request, query, lambda services, result: self._response(services, result, dict))
+        return self._respond(request, query, lambda services, result: self._response(services, result, dict))
 
     async def _filtered_services(self, request: ApiRequest) -> ApiResponse:
         """List the service names and tags of the instances that match `?filter=`."""
@@ -119,7 +119,7 @@ class CatalogApi(StateFamily):
             near=self._near(request),
         )
         peer = request.params.get("peer")
-        return self._answer_rows(
+        return self._respond_with_rows(
             request, of_peer(peer, query), lambda row: service_node_shape(row, peer), "service-node"
         )
 

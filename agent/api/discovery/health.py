@@ -85,6 +85,6 @@ class HealthApi(StateFamily):
             near=self._near(request),
         )
         peer = request.params.get("peer")
-        return self._answer_rows(
+        return self._respond_with_rows(
             request, of_peer(peer, query), lambda row: service_health_shape(row, peer), "service-health"
         )

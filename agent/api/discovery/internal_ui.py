@@ -24,7 +24,7 @@ from mesh.authz import authorize
 from mesh.errors import InvalidRequest
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.intention import WILDCARD, Intention
-from mesh.model.query import Answer, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions, of_peer
+from mesh.model.query import IndexedResult, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions, of_peer
 from mesh.model.slices import Sliced, each
 from mesh.model.summary import (
     EXTERNAL_SOURCE,
@@ -152,7 +152,7 @@ class InternalUiApi(StateFamily):
     async def _services(self, request: ApiRequest) -> ApiResponse:
         if peer := request.params.get("peer"):
             return await self._peer_services(request, peer)
-        summary: Answer[CatalogSummary] | None = None
+        summary: IndexedResult[CatalogSummary] | None = None
 
         async def wait(backend: Backend, options: ReadOptions) -> None:
             nonlocal summary
@@ -161,9 +161,9 @@ class InternalUiApi(StateFamily):
         options = await self._when_any_changed(request, GATEWAY_ENTRIES, wait)
         summary = summary or await read_summary(self._backend(request), options)
         entries = [await self._backend(request).read(query, options) for query in GATEWAY_ENTRIES]
-        result = ReadResult.of_all((summary.meta, *(answer.meta for answer in entries)), options)
+        result = ReadResult.of_all((summary.meta, *(read_result.meta for read_result in entries)), options)
         found = summary.value.services
-        links = links_in((entry for answer in entries for entry in answer.value), found)
+        links = links_in((entry for read_result in entries for entry in read_result.value), found)
         if request.params.get("filter"):
             found = await self._chosen(request, options)
         names = {one.name for one in found}
@@ -212,7 +212,7 @@ class InternalUiApi(StateFamily):
         nodes = await self._backend(request).read(ListNodeHealth(), options)
         rules = await self._backend(request).read(ListIntentions(), options)
         entries = [await self._backend(request).read(query, options) for query in kinds]
-        known = by_name(one for answer in entries for one in answer.value)
+        known = by_name(one for result in entries for one in result.value)
         services, declared = await run_sliced(_services_and_upstreams(nodes.value))
         graph = _Graph(
             services,
@@ -226,7 +226,7 @@ class InternalUiApi(StateFamily):
         else:
             protocol = protocol_of(service, known)
         own = graph.services.get(service)
-        metas = (nodes.meta, rules.meta, *(answer.meta for answer in entries))
+        metas = (nodes.meta, rules.meta, *(result.meta for result in entries))
         shape: Topology = {
             "Protocol": protocol,
             "TransparentProxy": own is not None and own.is_transparent,

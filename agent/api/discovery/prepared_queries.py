@@ -187,10 +187,10 @@ class PreparedQueriesApi(StateFamily):
 
         async def read(query: Asks[object]) -> object:
             nonlocal meta, backend
-            answer = await read_anywhere(backend, query, options)
-            backend = with_captured(backend, answer.value)
-            meta = max(meta, answer.meta, key=lambda one: one.index)
-            return answer.value
+            read_result = await read_anywhere(backend, query, options)
+            backend = with_captured(backend, read_result.value)
+            meta = max(meta, read_result.meta, key=lambda one: one.index)
+            return read_result.value
 
         steps = execute(
             request.capture("query"),

@@ -10,7 +10,7 @@ from agent.state.backends.asking import Datacenter
 from agent.system.slices import run_sliced
 from mesh.errors import MeshError
 from mesh.model.change import Journal
-from mesh.model.query import Answer, GetCatalogSummary, ListNodeHealth, ReadOptions
+from mesh.model.query import GetCatalogSummary, IndexedResult, ListNodeHealth, ReadOptions
 from mesh.model.summary import CatalogSummary, ServiceSummary, catalog_summary_in_steps
 
 
@@ -57,7 +57,7 @@ def overview_shape(summary: ServiceSummary, *, behind_it: int = 0, addresses: Se
     return omit_empty(shape, ServiceOverview)
 
 
-async def read_summary(backend: Backend, options: ReadOptions) -> Answer[CatalogSummary]:
+async def read_summary(backend: Backend, options: ReadOptions) -> IndexedResult[CatalogSummary]:
     """Return the servers' summary of the catalog.
 
     If the server runs an older release without this query, read the health of all nodes and compute the summary on this
@@ -69,7 +69,7 @@ async def read_summary(backend: Backend, options: ReadOptions) -> Answer[Catalog
         if type(error) is not MeshError:  # an older server reports an unknown query as a plain MeshError
             raise
     health = await backend.read(ListNodeHealth(), options)
-    return Answer(await run_sliced(catalog_summary_in_steps(health.value)), health.meta)
+    return IndexedResult(await run_sliced(catalog_summary_in_steps(health.value)), health.meta)
 
 
 async def journal_of(servers: Datacenter) -> Journal:

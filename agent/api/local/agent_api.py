@@ -17,7 +17,7 @@ from agent.api.local.host_facts import HostFacts, host_facts
 from agent.api.query_descriptions import FLAG
 from agent.config import AgentConfig
 from agent.http.permission import AGENT, ANYBODY, by_agent, by_handler
-from agent.http.request import FILTERED_HEADER, Answer, ApiRequest, ApiResponse, empty_response, json_response
+from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
@@ -296,8 +296,8 @@ class AgentApi(Endpoints):
         answer=MetricsForm,
         headers=("X-Consul-Reason",),
         others=(
-            Answer(content_type=_PROMETHEUS_TYPE, when="With `format=prometheus`; empty if Prometheus is off"),
-            Answer(content_type=CONTENT_TYPE, when="OpenMetrics, if the Accept header asks for it"),
+            ResponseSpec(content_type=_PROMETHEUS_TYPE, when="With `format=prometheus`; empty if Prometheus is off"),
+            ResponseSpec(content_type=CONTENT_TYPE, when="OpenMetrics, if the Accept header asks for it"),
         ),
     )
     async def _show_metrics(self, request: ApiRequest) -> ApiResponse:

@@ -44,9 +44,9 @@ class AgentMaintenanceApi(Endpoints):
         query=("enable", "reason", "drain"),
     )
     async def _of_node(self, request: ApiRequest) -> ApiResponse:
-        answer = await self._switch(request, NODE_MAINTENANCE_ID, "node")
+        result = await self._switch(request, NODE_MAINTENANCE_ID, "node")
         await self._drain(request, "")
-        return answer
+        return result
 
     @route(
         "PUT /v1/agent/service/maintenance/:id",
@@ -63,9 +63,9 @@ class AgentMaintenanceApi(Endpoints):
             raise unknown_service(asked)
         request.rights.require("service", "write", service.service)
         service_id = service.service_id
-        answer = await self._switch(request, SERVICE_MAINTENANCE_PREFIX + service_id, "service", service_id)
+        result = await self._switch(request, SERVICE_MAINTENANCE_PREFIX + service_id, "service", service_id)
         await self._drain(request, service.service)
-        return answer
+        return result
 
     async def _drain(self, request: ApiRequest, service: str) -> None:
         if _enable(request) and request.params.flag("drain"):

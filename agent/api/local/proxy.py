@@ -8,7 +8,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.local import endpoint_shapes
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
 from agent.http.permission import AGENT, by_agent
-from agent.http.request import NOT_FOUND, Answer, ApiRequest, ApiResponse, json_response, text_response
+from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, ResponseSpec, json_response, text_response
 from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
 from mesh.errors import Unreachable
@@ -151,7 +151,7 @@ class AgentProxyApi(Endpoints):
         answer=Never,
         others=(
             NOT_FOUND,
-            Answer(200, TapRecord, "One JSON line per request", NDJSON_TYPE),
+            ResponseSpec(200, TapRecord, "One JSON line per request", NDJSON_TYPE),
         ),
     )
     async def _tap(self, request: ApiRequest) -> ApiResponse:

@@ -33,9 +33,9 @@ from agent.http.permission import Precheck, by_agent, by_handler
 from agent.http.request import (
     FILTERED_HEADER,
     NOT_FOUND,
-    Answer,
     ApiRequest,
     ApiResponse,
+    ResponseSpec,
     empty_response,
     json_response,
     text_response,
@@ -100,13 +100,13 @@ class ProxyDefaults(Protocol):
         ...
 
 
-def _health_answers(shape: object) -> tuple[Answer, ...]:
+def _health_responses(shape: object) -> tuple[ResponseSpec, ...]:
     """Return the OpenAPI descriptions of the responses of the agent's service health endpoints.
 
     Each status code (200, 404, 429 and 503) is listed twice: with a JSON body of the type `shape`, and with plain text.
     """
     when = {200: "Passing", 404: "Service not found", 429: "Warning", 503: "Critical, or in maintenance"}
-    return tuple(Answer(status, one, text) for status, text in when.items() for one in (shape, None))
+    return tuple(ResponseSpec(status, one, text) for status, text in when.items() for one in (shape, None))
 
 
 class AgentServicesApi(Endpoints):
@@ -369,7 +369,7 @@ class AgentServicesApi(Endpoints):
         query=("format",),
         parameters={"id": "The ID of the service instance"},
         answer=answers.AgentServiceHealth,
-        others=_health_answers(answers.AgentServiceHealth),
+        others=_health_responses(answers.AgentServiceHealth),
         headers=("X-Consul-Reason",),
     )
     async def _health_by_id(self, request: ApiRequest) -> ApiResponse:
@@ -389,7 +389,7 @@ class AgentServicesApi(Endpoints):
         query=("format",),
         parameters={"name": "The service name"},
         answer=list[answers.AgentServiceHealth],
-        others=_health_answers(list[answers.AgentServiceHealth]),
+        others=_health_responses(list[answers.AgentServiceHealth]),
         headers=("X-Consul-Reason",),
     )
     async def _health_by_name(self, request: ApiRequest) -> ApiResponse:

@@ -9,7 +9,7 @@ import trio
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import AGENT, by_agent
-from agent.http.request import JSON_TYPE, Answer, ApiRequest, ApiResponse, Send
+from agent.http.request import JSON_TYPE, ApiRequest, ApiResponse, ResponseSpec, Send
 from agent.logs.lines import log_level, tapped_log
 from agent.system.runtime import Runtime
 from agent.telemetry.metrics import INTERVAL_S, MetricsForm
@@ -41,7 +41,7 @@ class AgentStreamsApi(Endpoints):
             "loglevel": "The log level: `trace`, `debug`, `info` (the default), `warn` or `err`",
             "logjson": (FLAG, "Format log lines as JSON"),
         },
-        others=(Answer(),),
+        others=(ResponseSpec(),),
         answer=Never,
     )
     async def _monitor(self, request: ApiRequest) -> ApiResponse:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
 from agent.http.permission import ALL, by_servers
-from agent.http.request import Answer, ApiRequest, ApiResponse
+from agent.http.request import ApiRequest, ApiResponse, ResponseSpec
 from agent.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.errors import Refused
@@ -35,7 +35,7 @@ class ClusterTapApi(Endpoints):
         by_servers("agent", "write", ALL),  # exposes other callers' requests
         query=QUERY,
         answer=Never,
-        others=(Answer(200, TapRecord, "One JSON line per request", NDJSON_TYPE),),
+        others=(ResponseSpec(200, TapRecord, "One JSON line per request", NDJSON_TYPE),),
     )
     async def _tap(self, request: ApiRequest) -> ApiResponse:
         count_max = request.params.unsigned("max") or 0

@@ -12,7 +12,7 @@ from agent.api.common.shapes import rfc3339
 from agent.api.discovery.summaries import read_summary
 from agent.http.permission import readable
 from agent.http.request import READ, ApiRequest, ApiResponse
-from agent.rpc.calls import AgentTlsCall, ShowAgentTls, StatusAnswer
+from agent.rpc.calls import AgentTlsCall, ShowAgentTls, StatusResponse
 from agent.rpc.failures import is_unknown_to_server
 from agent.sidecars.chain_check import computed
 from agent.sidecars.registered import MESH_SERVICES
@@ -27,7 +27,7 @@ from mesh.model.acl import Mode
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.query import AnswerT, Asks, GetAclMode, ListConfigEntries, ReadOptions
+from mesh.model.query import Asks, GetAclMode, ListConfigEntries, QueryResultT, ReadOptions
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold
 from mesh.proxyconfig.virtual import homes_in
@@ -80,7 +80,7 @@ class OverviewApi(StateFamily):
         datacenter: str,
         cache: ReadCache | None = None,
         *,
-        status: Callable[[], Awaitable[StatusAnswer]],
+        status: Callable[[], Awaitable[StatusResponse]],
         journal: Callable[[], Awaitable[Journal]],
         security: Callable[[], Awaitable[tuple[Mode, bool]]],
         runtime: Runtime,
@@ -108,7 +108,7 @@ class OverviewApi(StateFamily):
     )
     async def _overview(self, request: ApiRequest) -> ApiResponse:
         backend, options = self._backend(request), request.read_options()
-        answer = await read_summary(backend, options)
+        result = await read_summary(backend, options)
         config, journal, status = await self._config(request), await self._journal(), await self._status()
         mode, is_closed = await self._security()
         now_s = self._runtime.unix_time_s()
@@ -117,17 +117,17 @@ class OverviewApi(StateFamily):
             "Datacenter": self._datacenter,
             "Leader": status.leader,
             "Servers": len(status.peers),
-            "Nodes": answer.value.nodes.total,
-            "NodesFailing": answer.value.nodes.critical,
+            "Nodes": result.value.nodes.total,
+            "NodesFailing": result.value.nodes.critical,
             "ACLs": mode,
             "Encrypted": is_closed,
             "Services": [
                 _encoded(one, _protocol(one.name, config), _since(one, journal, now_s))
-                for one in answer.value.services
+                for one in result.value.services
                 if one.kind != SIDECAR_KIND
             ],
         }
-        return ReadResult(answer.meta, options).response(shape)
+        return ReadResult(result.meta, options).response(shape)
 
     async def _config(self, request: ApiRequest) -> EffectiveConfig:
         """Return the configuration that decides protocols. It is compiled again only after a change."""
@@ -143,11 +143,11 @@ class OverviewApi(StateFamily):
             self._compiled = (found, homes), config
         return config
 
-    async def _cached(self, request: ApiRequest, query: Asks[AnswerT]) -> AnswerT:
+    async def _cached(self, request: ApiRequest, query: Asks[QueryResultT]) -> QueryResultT:
         if self._cache is None:
             return (await self._backend(request).read(query, ReadOptions())).value
-        answer, _ = await self._cache.read(query, ReadOptions(), datacenter=self._datacenter, token=request.token)
-        return answer.value
+        result, _ = await self._cache.read(query, ReadOptions(), datacenter=self._datacenter, token=request.token)
+        return result.value
 
 
 async def security_of(datacenter: Datacenter) -> tuple[Mode, bool]:

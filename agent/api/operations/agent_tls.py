@@ -8,7 +8,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.shapes import rfc3339
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import Precheck, by_servers
-from agent.http.request import Answer, ApiRequest, ApiResponse, json_response
+from agent.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
 from agent.parsing.strict_json import Fields
 from agent.rpc.calls import (
     AgentTlsAction,
@@ -171,7 +171,7 @@ class AgentTlsApi(Endpoints):
         by_servers("operator", "write"),
         parameters={"id": "The ID of the join token"},
         answer=bool,
-        others=(Answer(404, when="Join token not found"),),
+        others=(ResponseSpec(404, when="Join token not found"),),
     )
     async def _delete(self, request: ApiRequest) -> ApiResponse:
         await self._operate(request.token, RevokeJoinToken(request.capture("id", "Missing token ID")))

@@ -9,7 +9,15 @@ from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import rfc3339
 from agent.http.permission import Precheck, by_agent, by_servers
-from agent.http.request import READ, Answer, ApiRequest, ApiResponse, empty_response, json_response, require_applied
+from agent.http.request import (
+    READ,
+    ApiRequest,
+    ApiResponse,
+    ResponseSpec,
+    empty_response,
+    json_response,
+    require_applied,
+)
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.calls import (
     ListServers,
@@ -262,7 +270,7 @@ class OperatorApi(StateFamily):
         "Read the health of the servers",
         by_servers("operator", "read"),
         answer=AutopilotHealth,
-        others=(Answer(429, AutopilotHealth, "A server is unhealthy"),),
+        others=(ResponseSpec(429, AutopilotHealth, "A server is unhealthy"),),
     )
     async def _health(self, request: ApiRequest) -> ApiResponse:
         report = await self._operate(request.token, ListServers())

@@ -15,9 +15,9 @@ from agent.backups.snapshot_archive import pieces, read_archive
 from agent.http.permission import by_agent, by_servers
 from agent.http.request import (
     READ_HEADERS,
-    Answer,
     ApiRequest,
     ApiResponse,
+    ResponseSpec,
     Route,
     Send,
     empty_response,
@@ -73,7 +73,7 @@ class SnapshotApi(StateFamily):
         by_servers("acl", "write"),
         query=("stale",),
         answer=Never,
-        others=(Answer(content_type=_GZIP_TYPE),),
+        others=(ResponseSpec(content_type=_GZIP_TYPE),),
         headers=READ_HEADERS,
     )
     async def _save(self, request: ApiRequest) -> ApiResponse:

@@ -16,7 +16,7 @@ from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.config_entry import checked_config_entry, entry_schema
 from agent.http.permission import ANYBODY, Precheck, by_handler, by_servers, peek, readable
-from agent.http.request import NOT_FOUND, READ, Answer, ApiRequest, ApiResponse, json_response, require_applied
+from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, ResponseSpec, json_response, require_applied
 from agent.parsing.notices import collected
 from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains, check_rules
@@ -112,14 +112,14 @@ class ConfigApi(StateFamily):
     async def _names(self, request: ApiRequest) -> ApiResponse:
         queries = [ListConfigEntries(kind) for kind in (*sorted(CONFIG_KINDS), RESOURCE)]
         options = await self._when_any_changed(request, queries)
-        answers = [await self._backend(request).read(query, options) for query in queries]
+        results = [await self._backend(request).read(query, options) for query in queries]
         found: list[EntryName] = [
             {"Kind": entry.kind, "Name": entry.name, "ModifyIndex": entry.modify_index}
-            for answer in answers
-            for entry in answer.value
+            for result in results
+            for entry in result.value
             if not is_internal(entry)
         ]
-        return ReadResult.of_all((answer.meta for answer in answers), options).response(found)
+        return ReadResult.of_all((result.meta for result in results), options).response(found)
 
     @route(
         "GET /v1/config/:kind",
@@ -142,7 +142,7 @@ class ConfigApi(StateFamily):
         query=READ,
         answer=answers.ConfigEntry,
         others=(
-            Answer(shape=list[answers.ConfigEntry], when="Without a name: all entries of the kind"),
+            ResponseSpec(shape=list[answers.ConfigEntry], when="Without a name: all entries of the kind"),
             NOT_FOUND,
         ),
     )
@@ -180,7 +180,7 @@ class ConfigApi(StateFamily):
         answer=EmptyObject,
         others=(
             NOT_FOUND,
-            Answer(shape=bool, when="With `cas`: whether the entry was deleted"),
+            ResponseSpec(shape=bool, when="With `cas`: whether the entry was deleted"),
         ),
     )
     async def _delete(self, request: ApiRequest) -> ApiResponse:

@@ -9,7 +9,7 @@ from agent.api.common.family import StateFamily
 from agent.api.common.shapes import ca_roots_shape
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import ANYBODY, Precheck, by_servers
-from agent.http.request import READ, Answer, ApiRequest, ApiResponse, empty_response, json_response
+from agent.http.request import READ, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.state.backend import Backend
@@ -101,7 +101,7 @@ class ConnectCaApi(StateFamily):
         query=(*READ, "pem"),
         parameters={"pem": (FLAG, "Return the certificates in PEM format")},
         answer=answers.CaRoots,
-        others=(Answer(content_type=_PEM_TYPE, when="With `pem`"),),
+        others=(ResponseSpec(content_type=_PEM_TYPE, when="With `pem`"),),
     )
     async def _roots(self, request: ApiRequest) -> ApiResponse:
         as_pem = request.params.flag("pem")

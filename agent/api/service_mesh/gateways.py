@@ -146,13 +146,13 @@ class GatewaysApi(StateFamily):
     async def _links(self, request: ApiRequest) -> tuple[tuple[GatewayLink, ...], tuple[NodeHealth, ...], ReadResult]:
         queries = (*GATEWAY_ENTRIES, ListConfigEntries("service-defaults"))  # these can have a `Destination`
         options = await self._when_any_changed(request, (*queries, *_ROUTE_ENTRIES, ListNodeHealth()))
-        answers = [await self._backend(request).read(query, options) for query in queries]
+        results = [await self._backend(request).read(query, options) for query in queries]
         nodes = await self._backend(request).read(ListNodeHealth(), options)
         summary = await run_sliced(catalog_summary_in_steps(nodes.value))
-        links = links_in((entry for answer in answers for entry in answer.value), summary.services)
+        links = links_in((entry for result in results for entry in result.value), summary.services)
         gateways, *routes = [await self._backend(request).read(query, options) for query in _ROUTE_ENTRIES]
-        links += route_links(gateways.value, (entry for answer in routes for entry in answer.value))
-        metas = (answer.meta for answer in (*answers, gateways, *routes))
+        links += route_links(gateways.value, (entry for result in routes for entry in result.value))
+        metas = (result.meta for result in (*results, gateways, *routes))
         return links, nodes.value, ReadResult.of_all((nodes.meta, *metas), options)
 
     @route(
@@ -184,8 +184,8 @@ class GatewaysApi(StateFamily):
             query = ListServiceHealth(
                 gateway, params.all("tag"), params.node_meta(), passing_only=passing, near=self._near(request)
             )
-            answer = await self._backend(request).read(query, ReadOptions(consistency=result.options.consistency))
-            rows += [row for row in answer.value if row.service.kind == INGRESS]
+            read_result = await self._backend(request).read(query, ReadOptions(consistency=result.options.consistency))
+            rows += [row for row in read_result.value if row.service.kind == INGRESS]
         return result.response(filtered(request, [service_health_shape(row) for row in rows], "service-health"))
 
     @route(

@@ -151,10 +151,10 @@ class IntentionsApi(StateFamily):
         # Reading service-defaults needs exactly service:read, so use it to authorize, before and after blocking.
         permission, options = GetConfigEntry("service-defaults", destination), request.read_options()
         await self._backend(request).read(permission, replace(options, min_index=0))
-        answer = await self._agents_own.read(query, options)
+        result = await self._agents_own.read(query, options)
         if options.min_index:
             await self._backend(request).read(permission, replace(options, min_index=0))
-        return answer.value, ReadResult(answer.meta, options)
+        return result.value, ReadResult(result.meta, options)
 
     @route(
         "GET /v1/connect/intentions/match",
@@ -181,9 +181,9 @@ class IntentionsApi(StateFamily):
             for name in names
         }
         options = await self._when_any_changed(request, tuple(queries.values()))
-        answers = {name: await self._backend(request).read(query, options) for name, query in queries.items()}
-        value = {name: [intention_shape(rule) for rule in answer.value] for name, answer in answers.items()}
-        return ReadResult.of_all((answer.meta for answer in answers.values()), options).response(value)
+        results = {name: await self._backend(request).read(query, options) for name, query in queries.items()}
+        value = {name: [intention_shape(rule) for rule in result.value] for name, result in results.items()}
+        return ReadResult.of_all((result.meta for result in results.values()), options).response(value)
 
     # The deprecated endpoints
 

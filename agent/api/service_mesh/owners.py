@@ -91,9 +91,9 @@ class OwnersApi(StateFamily):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         owner = request.capture("owner", "Missing owner")
         options = await self._when_any_changed(request, _QUERIES)
-        answers = [await self._backend(request).read(query, options) for query in _QUERIES]
-        found = [_shape(entry) for answer in answers for entry in answer.value if owner_of(entry) == owner]
-        return ReadResult.of_all((answer.meta for answer in answers), options).response(found)
+        results = [await self._backend(request).read(query, options) for query in _QUERIES]
+        found = [_shape(entry) for result in results for entry in result.value if owner_of(entry) == owner]
+        return ReadResult.of_all((result.meta for result in results), options).response(found)
 
     @route(
         "PUT /v1/owners/:owner",

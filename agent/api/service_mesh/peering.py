@@ -159,14 +159,14 @@ class PeeringApi(StateFamily):
             raise Refused("must provide PeerName")
         options = request.read_options()
         try:
-            answer = await self._backend(request).read(ListPeerings(name), options)
+            result = await self._backend(request).read(ListPeerings(name), options)
         except MeshError as error:  # as in Consul and in earlier releases, any token may ask
             is_denied = isinstance(error, PermissionDenied)
             if not is_denied and not is_unknown_to_server(error):
                 raise
             return ReadResult(ReadMeta(1, is_less=is_denied), options).response([])
-        names = (service for report in answer.value for service in report.exported)
-        return ReadResult(answer.meta, options).response([{"Name": service} for service in names])
+        names = (service for report in result.value for service in report.exported)
+        return ReadResult(result.meta, options).response([{"Name": service} for service in names])
 
     async def _rows(self, request: ApiRequest, name: str) -> tuple[list[PeeringRow], ReadResult]:
         reports, result = await self._read(request, ListPeerings(name))

@@ -19,8 +19,8 @@ LARGE_READS: Final = trio.CapacityLimiter(1)  # threads share one core, and each
 
 async def stored_by_name(backend: Backend, kinds: Iterable[str]) -> dict[tuple[str, str], ConfigEntry]:
     """Return the stored config entries of these kinds, by kind and case-folded name."""
-    answers = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in dict.fromkeys(kinds)]
-    return by_name(entry for answer in answers for entry in answer.value)
+    results = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in dict.fromkeys(kinds)]
+    return by_name(entry for result in results for entry in result.value)
 
 
 async def packed_within_limit(command: EntriesApply) -> EntriesApply:

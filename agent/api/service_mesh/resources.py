@@ -37,9 +37,9 @@ from agent.http.request import (
     FILTERED_HEADER,
     NOT_FOUND,
     READ,
-    Answer,
     ApiRequest,
     ApiResponse,
+    ResponseSpec,
     json_response,
     require_applied,
 )
@@ -68,7 +68,7 @@ READ_AT_ONCE_BYTES = 16 * 1024  # larger bodies are parsed in a thread
 TEAM_BYTES_MAX = 64 * 1024  # of a body without mesh:write, whose permissions are known only once it is parsed
 FAULTS_MAX = 50  # the maximum number of errors in one response
 
-_CHANGED_MEANWHILE: Final = Answer(shape=bool, when="With `cas`: false if a resource has changed")
+_CHANGED_MEANWHILE: Final = ResponseSpec(shape=bool, when="With `cas`: false if a resource has changed")
 
 
 class AppliedResource(TypedDict):
@@ -222,12 +222,12 @@ class ResourcesApi(StateFamily):
                 return json_response(value=False)
             for accepted in (one for one, change in changes if change in ("created", "changed")):
                 log_notices(accepted.name, list(filter(is_about_no_effect, accepted.notes)))
-        answer: AppliedResources = {
+        result: AppliedResources = {
             "Resources": [_shape(accepted, change, notes, subsets, elsewhere, effects) for accepted, change in changes],
             "LeftOut": [str(fault) for fault in reading.faults],
             "Skipped": [str(note) for note in reading.skipped],
         }
-        return json_response(answer)
+        return json_response(result)
 
     async def _checked(self, changes: _Changes, *, is_lenient: bool) -> tuple[_Changes, dict[str, tuple[str, ...]]]:
         """Validate the changes against the stored configuration, and return them with notes. Raises Refused."""
@@ -291,14 +291,14 @@ class ResourcesApi(StateFamily):
             request, [current[one.key] for one in there], cas_index, dry_run=request.params.flag("dry-run")
         ):
             return json_response(value=False)
-        answer: AppliedResources = {
+        result: AppliedResources = {
             "Resources": [
                 _shape(accepted, "deleted" if accepted.entry in there else "missing") for accepted in reading.accepted
             ],
             "LeftOut": [],
             "Skipped": [str(note) for note in reading.skipped],
         }
-        return json_response(answer)
+        return json_response(result)
 
     @route(
         "POST /v1/resources/explanation",
@@ -353,7 +353,7 @@ class ResourcesApi(StateFamily):
             at_gateway = partial(explain_url, backend, state, datacenter=self._datacenter, gather=self._gather)
             found = await with_gateways(found, partial(at_gateway, proposed=proposed, default_allow=default_allow))
         skipped: list[PassedRule] = [{"Rule": one.rule, "Why": list(one.why)} for one in found.passed]
-        answer: RequestExplanation = {
+        result: RequestExplanation = {
             "Caller": found.caller or source,
             "Protocol": found.protocol,
             "PortName": found.port.name,
@@ -377,7 +377,7 @@ class ResourcesApi(StateFamily):
             "Service": found.service or destination,
             "RemotePaths": found.remote_paths,
         }
-        return json_response(answer)
+        return json_response(result)
 
     @route(
         "POST /v1/resources/changes",
@@ -412,10 +412,10 @@ class ResourcesApi(StateFamily):
         if _reads_own(request):
             own = partial(own_findings, findings, request.rights, gateways.stored)
             findings = await computed({}, own, rows=len(findings))
-        answer: list[AnalysisFinding] = [
+        result: list[AnalysisFinding] = [
             {"Code": one.code, "Subject": one.subject, "Text": one.text, "Advice": one.advice} for one in findings
         ]
-        return json_response(answer, headers=filtered_header(request, is_filtered=_reads_own(request)))
+        return json_response(result, headers=filtered_header(request, is_filtered=_reads_own(request)))
 
     async def _to_analyze(self, request: ApiRequest) -> tuple[Backend, list[ConfigEntry]]:
         """Return the state to analyze and the entries in the body. Without mesh:read, they must be the caller's own."""
@@ -529,24 +529,24 @@ class ResourcesApi(StateFamily):
     async def _read_own(self, request: ApiRequest) -> tuple[tuple[ConfigEntry, ...], ReadResult]:
         """Return the resources that a caller without mesh:read may write."""
         options = request.read_options()
-        answer = await self._agents_own.read(ListConfigEntries(RESOURCE), options)
-        rights, rows = request.rights, answer.value
+        result = await self._agents_own.read(ListConfigEntries(RESOURCE), options)
+        rights, rows = request.rights, result.value
         own = await computed(
             {}, lambda: tuple(one for one in rows if may_manage(rights, document_of(one))), rows=len(rows)
         )
-        return own, ReadResult(replace(answer.meta, is_less=len(own) < len(rows) and bool(request.token)), options)
+        return own, ReadResult(replace(result.meta, is_less=len(own) < len(rows) and bool(request.token)), options)
 
     async def _own(self, request: ApiRequest, name: str) -> tuple[ConfigEntry, ReadResult] | None:
         """Return a resource if the caller lacks mesh:read, but may write it. Raise NotFound if its name is free."""
         if not _reads_own(request):
             return None
         options = request.read_options()
-        answer = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
-        if answer.value is None:
+        result = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
+        if result.value is None:
             raise NotFound(_missing(name), code=Code.RESOURCE_NOT_FOUND)
-        if not may_manage(request.rights, document_of(answer.value)):
+        if not may_manage(request.rights, document_of(result.value)):
             return None
-        return answer.value, ReadResult(answer.meta, options)
+        return result.value, ReadResult(result.meta, options)
 
     async def _found(self, request: ApiRequest, name: str) -> ConfigEntry:
         if own := await self._own(request, name):

@@ -18,7 +18,7 @@ from mesh.http.head import RequestHead
 from mesh.model.check import CheckDefinition
 
 DOCKER_HOST = "unix:///var/run/docker.sock"  # default for the DOCKER_HOST environment variable
-ANSWER_BYTES_MAX = 65536
+RESPONSE_BYTES_MAX = 65536
 _FRAME_HEAD_BYTES = 8  # stream type, three zero bytes, payload length
 
 
@@ -87,7 +87,7 @@ async def _call(
 
     Raises ProtocolError unless the status is 200 or 201. `what` is the name of the operation for the error message.
     """
-    answer = output or Tail(ANSWER_BYTES_MAX)
+    result = output or Tail(RESPONSE_BYTES_MAX)
     data = b"" if body is None else msgspec.json.encode(body)
     head = RequestHead(
         method.encode(),
@@ -99,17 +99,17 @@ async def _call(
     )
     stream = await _connect(connector)
     try:
-        response = await exchange(stream, head, data, answer)
+        response = await exchange(stream, head, data, result)
     finally:
         await trio.aclose_forcefully(stream)
     match response.status:
         case 200 | 201:
-            return answer.text.encode()
+            return result.text.encode()
         case 404:
             raise ProtocolError(f"{what} failed for unknown container {container}")
         case 409:
             raise ProtocolError(f"{what} failed since container {container} is paused or stopped")
-    raise ProtocolError(f"{what} failed with status {response.status}: {answer.text.strip()}")
+    raise ProtocolError(f"{what} failed with status {response.status}: {result.text.strip()}")
 
 
 async def _connect(connector: Connector) -> trio.abc.Stream:

@@ -114,25 +114,27 @@ async def _ask(stream: trio.abc.Stream, service: str, *, authority: str, encrypt
     )
     session.connection.send_body(call, b"\0" + len(message).to_bytes(4, "big") + message)
     session.connection.end(call)
-    answer = b""
+    response = b""
     fields: dict[bytes, bytes] = {}
     while True:
         for delivery in await session.receive():
             if isinstance(delivery.head, ResponseHead):
                 fields = {b":status": b"%d" % delivery.head.status, **dict(delivery.head.headers)}
             fields.update(delivery.trailers)
-            answer = (answer + delivery.body)[:READ_BYTES]
+            response = (response + delivery.body)[:READ_BYTES]
             if delivery.ended:
-                return _status({name.decode(): text.decode(errors="replace") for name, text in fields.items()}, answer)
+                return _status(
+                    {name.decode(): text.decode(errors="replace") for name, text in fields.items()}, response
+                )
             if delivery.reset != NOT_RESET or delivery.fault:
                 raise ProtocolError(delivery.fault) if delivery.fault else _aborted(delivery.reset)
 
 
-def _status(fields: dict[str, str], answer: bytes) -> str:
+def _status(fields: dict[str, str], response: bytes) -> str:
     if fields.get(":status") != "200":
         raise ProtocolError(f"HTTP status {fields.get(':status')}")
     if fields.get("grpc-status", "0") != "0":
         raise ProtocolError(f"error {fields['grpc-status']}: {fields.get('grpc-message', '')}".rstrip(": "))
-    message = answer[_MESSAGE_HEAD_BYTES:]
+    message = response[_MESSAGE_HEAD_BYTES:]
     number = message[1] if message[:1] == b"\x08" and len(message) > 1 else 0
     return _SERVING_STATUSES[number] if number < len(_SERVING_STATUSES) else str(number)

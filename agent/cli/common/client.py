@@ -23,7 +23,7 @@ from mesh.errors import Code, CodedError, Unreachable
 
 _CONNECT_TIMEOUT_S = 5.0
 # A write may wait for an election (7 s at the server) and `join` for several unreachable addresses.
-_ANSWER_TIMEOUT_S = 60.0
+_RESPONSE_TIMEOUT_S = 60.0
 
 _TOKEN_HINT = ".\nPass an ACL token with the required permissions in -token, -token-file or CONSUL_HTTP_TOKEN."
 _LOGIN_HINT = (
@@ -126,10 +126,10 @@ class Api:
         Return None instead of exiting if the request fails. Also return None if ACLs filtered the response.
         """
         try:
-            answer = self.attempt("GET", path, params)
+            response = self.attempt("GET", path, params)
         except CallFailed:
             return None
-        return None if is_filtered(answer) else self._decoded(answer)
+        return None if is_filtered(response) else self._decoded(response)
 
     def get_or_none(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response, or None for a 404."""
@@ -212,17 +212,17 @@ class Api:
         )
 
     def _refused(self, error: ApiError, path: str) -> CallFailed:
-        answer, code = error.body or path, error.code
+        response, code = error.body or path, error.code
         hint = _HINTS.get(code, "")
         if path.startswith("/v1/agent/") and code in (Code.NO_SERVERS, Code.ACL_MODE_UNKNOWN):
             hint = _NO_SERVER_HINT
         elif code == Code.PERMISSION_DENIED and path in ("/v1/acl/login", "/v1/acl/logout"):  # they need no permission
             hint = _LOGIN_HINT if path == "/v1/acl/login" else ".\nDelete other tokens with `mesh acl token delete`."
-        if answer.endswith("?"):
+        if response.endswith("?"):
             hint = hint.removeprefix(".")
         elif hint:
-            answer = answer.removesuffix(".")
-        text = f"the agent at {self._shown} answered {error.status}: {answer}{hint}"
+            response = response.removesuffix(".")
+        text = f"the agent at {self._shown} answered {error.status}: {response}{hint}"
         return ErrorResponse(text, error.status, error.body, code, error.position)
 
     def lines(self, path: str, params: Params | None = None, *, endless: bool = False) -> Iterator[str]:
@@ -237,7 +237,7 @@ class Api:
             self.fail(str(error))
 
     def stream(
-        self, path: str, params: Params | None = None, *, endless: bool = False, timeout_s: float = _ANSWER_TIMEOUT_S
+        self, path: str, params: Params | None = None, *, endless: bool = False, timeout_s: float = _RESPONSE_TIMEOUT_S
     ) -> Iterator[str]:
         """Send a GET request and yield the non-empty lines of the response as they arrive.
 
@@ -260,12 +260,12 @@ class Api:
 
     def _decoded(self, response: httpx.Response) -> Json:
         try:
-            answer: Json = response.json()
+            result: Json = response.json()
         except ValueError:
             self.fail(
                 f"the response from {self._shown} is not JSON; check that this is the address of a Mesh or Consul agent"
             )
-        return answer
+        return result
 
 
 def print_warnings(response: httpx.Response, printed: Sequence[str] = ()) -> None:
@@ -294,7 +294,7 @@ def _reason(error: Exception) -> str:
     return str(cause).removesuffix(".") or type(cause).__name__
 
 
-def connect(*, failure_status: int = 1, answer_timeout_s: float = _ANSWER_TIMEOUT_S) -> Api:
+def connect(*, failure_status: int = 1, answer_timeout_s: float = _RESPONSE_TIMEOUT_S) -> Api:
     """Create a client for the agent that the current command's flags and the environment specify."""
     address = agent_address()
     return Api(http_client(address, answer_timeout_s), address, default_params(), failure_status=failure_status)

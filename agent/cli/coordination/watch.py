@@ -62,8 +62,8 @@ def watch(
     if kind == "service":
         tell_unknown(api, (given["service"],))
     if not command:
-        answer = api.get_or_none(view.path, view.params) if view.may_be_missing else api.get(view.path, view.params)
-        print_json(view.news(answer, None))
+        response = api.get_or_none(view.path, view.params) if view.may_be_missing else api.get(view.path, view.params)
+        print_json(view.news(response, None))
         return
     end_by_signals(status=0)
     progress = Progress(view)

@@ -38,10 +38,10 @@ def _handler(name: str, upstream: str | None) -> type[BaseHTTPRequestHandler]:
         wbufsize = -1
 
         def do_GET(self) -> None:
-            status, answer = 200, "hello"
+            status, response = 200, "hello"
             if upstream is not None and self.path != "/health":
-                status, answer = ask_upstream()
-            body = json.dumps({"service": name, "answer": answer}).encode()
+                status, response = ask_upstream()
+            body = json.dumps({"service": name, "answer": response}).encode()
             self.send_response(status)
             self.send_header("content-type", "application/json")
             self.send_header("content-length", str(len(body)))

@@ -189,8 +189,8 @@ class Demo:
         self._say(f"Starting a gateway in front of web: {self._url}")
         await self._start_gateway()
         await self._wait("requests to reach api through the gateway and both sidecars", self._web_works)
-        answers = await self._send_requests(200)
-        self._note(f"200 requests gateway → mTLS → web → mTLS → api: {_counted(answers)}")
+        responses = await self._send_requests(200)
+        self._note(f"200 requests gateway → mTLS → web → mTLS → api: {_counted(responses)}")
 
         await self._show_intention()
         await self._show_failover(leader)
@@ -330,8 +330,8 @@ class Demo:
 
     async def _ask_web(self) -> tuple[int, str]:
         response = await self._visitor.get(self._url)
-        answer = response.json()["answer"]
-        return response.status_code, str(answer)
+        result = response.json()["answer"]
+        return response.status_code, str(result)
 
     async def _web_works(self) -> bool:
         return await self._always(200)
@@ -350,13 +350,13 @@ class Demo:
         return True
 
     async def _send_requests(self, count: int) -> Counter[str]:
-        answers: Counter[str] = Counter()
+        responses: Counter[str] = Counter()
         for _ in range(count):
             status, text = await self._ask_web()
             if status != 200:
                 raise DemoFailed(f"web returned {status}: {text}")
-            answers[_instance(text)] += 1
-        return answers
+            responses[_instance(text)] += 1
+        return responses
 
     async def _load(self, load: _Load) -> None:
         async with httpx.AsyncClient(timeout=10.0, trust_env=False) as http:
@@ -514,12 +514,12 @@ def _service(name: str, service_id: str, port: int, proxy: dict[str, object]) ->
     return {"id": service_id, "name": name, "port": port, "check": check, "connect": {"sidecar_service": sidecar}}
 
 
-def _instance(answer: str) -> str:
-    return str(json.loads(answer)["service"])
+def _instance(response: str) -> str:
+    return str(json.loads(response)["service"])
 
 
-def _counted(answers: Counter[str]) -> str:
-    return ", ".join(f"{name} {count}" for name, count in sorted(answers.items()))
+def _counted(responses: Counter[str]) -> str:
+    return ", ".join(f"{name} {count}" for name, count in sorted(responses.items()))
 
 
 def _milliseconds(start: float) -> str:

@@ -156,7 +156,7 @@ def _of_subscriptions(queries: Queries) -> Iterator[Finding]:
 
 def _of_agent(queries: Queries) -> Iterator[Finding]:
     yield from queries.evaluate("agent", "/v1/agent/self", cluster.Own, cluster.of_agent)
-    yield from queries.evaluate("agent", "/v1/agent/host", cluster.HostAnswer, cluster.of_host)
+    yield from queries.evaluate("agent", "/v1/agent/host", cluster.HostResponse, cluster.of_host)
     look = partial(_of_redirections, queries) if queries.is_here else lambda _: ()
     yield from queries.evaluate("agent", "/v1/agent/services", dict[str, Any], look)
     services = queries.cached("/v1/agent/services", dict) or {}

@@ -24,7 +24,7 @@ from mesh.redirection import AGENT_PORTS
 
 _UNSYNCHRONISED: Final = 5  # TIME_ERROR of adjtimex(2)
 _TIMEX_BYTES: Final = 256  # larger than struct timex; a zeroed struct only reads the clock's state
-_ANSWER_S: Final = 5.0
+_RESPONSE_S: Final = 5.0
 _TCP: Final = (socket.SOCK_STREAM,)
 _UDP: Final = (socket.SOCK_DGRAM,)
 
@@ -43,7 +43,7 @@ def certificate_end(address: str) -> datetime:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # only the expiry date is read
     wanted = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    with socket.create_connection((wanted, port), timeout=_ANSWER_S) as plain, context.wrap_socket(plain) as shown:
+    with socket.create_connection((wanted, port), timeout=_RESPONSE_S) as plain, context.wrap_socket(plain) as shown:
         certificate = shown.getpeercert(binary_form=True)
     return load_der_x509_certificate(certificate or b"").not_valid_after_utc
 

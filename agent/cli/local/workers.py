@@ -22,12 +22,12 @@ def workers(*, replace: bool, output_format: str, **_: object) -> None:
     """List or replace the worker processes that run the local agent's sidecars and gateways."""
     api = connect()
     if replace:
-        answer = api.put("/v1/agent/proxy/replace-workers")
+        response = api.put("/v1/agent/proxy/replace-workers")
         if output_format == "json":
-            print_json(answer)
+            print_json(response)
             return
-        assert isinstance(answer, dict)
-        click.echo(f"Replaced {answer['Replaced']} workers; the old ones drain for up to proxy_drain_time.")
+        assert isinstance(response, dict)
+        click.echo(f"Replaced {response['Replaced']} workers; the old ones drain for up to proxy_drain_time.")
         return
     found = api.get("/v1/agent/proxy/workers")
     if output_format == "json":

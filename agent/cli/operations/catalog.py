@@ -106,8 +106,8 @@ def services(
         assert isinstance(listed, dict)
         found = {name: _strings(service_tags) for name, service_tags in listed.items()}
     else:
-        answer = api.get(f"/v1/catalog/node/{segment(node)}", _parameters(peer))
-        on_node = answer.get("Services") if isinstance(answer, dict) else {}
+        response = api.get(f"/v1/catalog/node/{segment(node)}", _parameters(peer))
+        on_node = response.get("Services") if isinstance(response, dict) else {}
         assert isinstance(on_node, dict)
         for instance in on_node.values():
             assert isinstance(instance, dict)

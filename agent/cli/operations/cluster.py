@@ -147,9 +147,9 @@ def force_leave(*, node: str, prune: bool, wan: bool, **_: object) -> None:
 @format_flag
 def info(*, output_format: str, **_: object) -> None:
     """Show an agent's internal state, section by section."""
-    answer = connect().get("/v1/agent/self")
-    assert isinstance(answer, dict)
-    statistics = answer.get("Stats")
+    response = connect().get("/v1/agent/self")
+    assert isinstance(response, dict)
+    statistics = response.get("Stats")
     assert isinstance(statistics, dict)
     if output_format == "json":
         print_json(statistics)

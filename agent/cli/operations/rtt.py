@@ -27,9 +27,9 @@ def rtt(*, node: str, other: str | None, wan: bool, **_: object) -> None:
 
 
 def _own_name(api: Api, *, wan: bool) -> str:
-    answer = api.get("/v1/agent/self")
-    assert isinstance(answer, dict)
-    config = answer["Config"]
+    response = api.get("/v1/agent/self")
+    assert isinstance(response, dict)
+    config = response["Config"]
     assert isinstance(config, dict)
     return f"{config['NodeName']}.{config['Datacenter']}" if wan else str(config["NodeName"])
 

@@ -24,9 +24,9 @@ def instances(*, billable: bool, only_connect: bool, all_datacenters: bool, outp
     """Count services and their instances."""
     if billable and only_connect:
         raise click.UsageError("-billable and -connect cannot be used together")
-    answer = connect().get("/v1/operator/usage", {"global": "true"} if all_datacenters else None)
-    assert isinstance(answer, dict)
-    found = answer["Usage"]
+    response = connect().get("/v1/operator/usage", {"global": "true"} if all_datacenters else None)
+    assert isinstance(response, dict)
+    found = response["Usage"]
     assert isinstance(found, dict)
     if output_format == "json":
         print_json(found)

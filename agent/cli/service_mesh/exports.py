@@ -79,5 +79,5 @@ def imported_services(*, output_format: str, **_: object) -> None:
         print_table(["Service", "Source Peer"], [[str(row["Service"]), str(row["SourcePeer"])] for row in found])
 
 
-def _rows(answer: Json) -> list[dict[str, Json]]:
-    return [row for row in answer if isinstance(row, dict)] if isinstance(answer, list) else []
+def _rows(response: Json) -> list[dict[str, Json]]:
+    return [row for row in response if isinstance(row, dict)] if isinstance(response, list) else []

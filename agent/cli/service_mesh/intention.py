@@ -175,8 +175,8 @@ def check(*, source: str, destination: str, **_: object) -> None:
     """
     params = {"source": source, "destination": destination}
     api = connect(failure_status=_CHECK_FAILED_STATUS)
-    answer = api.get(f"{_PATH}/check", params)
-    is_allowed = isinstance(answer, dict) and answer.get("Allowed") is True
+    response = api.get(f"{_PATH}/check", params)
+    is_allowed = isinstance(response, dict) and response.get("Allowed") is True
     click.echo("Allowed" if is_allowed else "Denied")
     found = _explanation(api, params)
     if found.get("Status") and found["Allowed"] != is_allowed:
@@ -273,8 +273,8 @@ def match(*, name: str, by_source: bool, by_destination: bool, output_format: st
     """List the intentions that match the service NAME, in evaluation order."""
     if by_source and by_destination:
         raise click.UsageError("-source and -destination cannot be used together")
-    answer = connect().get(f"{_PATH}/match", {"by": "source" if by_source else "destination", "name": name})
-    rules = _objects(answer.get(name)) if isinstance(answer, dict) else []
+    response = connect().get(f"{_PATH}/match", {"by": "source" if by_source else "destination", "name": name})
+    rules = _objects(response.get(name)) if isinstance(response, dict) else []
     if output_format == "json":
         print_json(rules)
         return
@@ -388,8 +388,8 @@ def _report_row(edge: dict[str, Json]) -> list[str]:
 
 def _print_coverage(report: dict[str, Json]) -> None:
     """Print how many agents contributed to an intention dry-run report, and warn about traffic that it omits."""
-    answered, missing = report.get("Answered"), report.get("Missing")
-    count = len(answered) if isinstance(answered, list) else 0
+    responded, missing = report.get("Answered"), report.get("Missing")
+    count = len(responded) if isinstance(responded, list) else 0
     click.echo(f"Queried {counted(count, 'agent')}.")
     if isinstance(missing, list) and missing:
         names = ", ".join(map(str, missing))

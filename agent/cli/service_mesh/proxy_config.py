@@ -67,19 +67,19 @@ def _rows(workers: Sequence[Row], view: View) -> list[Row]:
 
 def _show(view: View, *, service: str, output_format: str) -> None:
     api = connect()
-    answer = api.get("/v1/agent/proxy/config", {"service": service} if service else None)
-    if not isinstance(answer, dict) or not isinstance(answer.get("Workers"), list):
+    response = api.get("/v1/agent/proxy/config", {"service": service} if service else None)
+    if not isinstance(response, dict) or not isinstance(response.get("Workers"), list):
         api.fail("unexpected response from the agent: it has no list of workers")
-    listed = answer["Workers"]
+    listed = response["Workers"]
     assert isinstance(listed, list)
     workers = [worker for worker in listed if isinstance(worker, dict)]
-    rows = _rows([answer] if view.section == _ENVOYS else workers, view)
+    rows = _rows([response] if view.section == _ENVOYS else workers, view)
     if output_format == "json":
         state = [{name: worker.get(name) for name in ("Pid", "Version", "Refused", "Problems")} for worker in workers]
-        print_json({view.section: rows, "Workers": state, "Problems": answer.get("Problems")})
+        print_json({view.section: rows, "Workers": state, "Problems": response.get("Problems")})
         return
     print_table(list(view.columns), [[_cell(row, column) for column in view.columns.values()] for row in rows])
-    for line in (*_remarks(workers, answer.get("Problems")), *_envoy_remarks(answer.get(_ENVOYS), view)):
+    for line in (*_remarks(workers, response.get("Problems")), *_envoy_remarks(response.get(_ENVOYS), view)):
         click.echo(printable(line), err=True)
 
 

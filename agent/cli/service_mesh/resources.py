@@ -493,9 +493,9 @@ def _tell_faults(api: Api, reading: Reading, *, lenient: bool, is_apply: bool) -
 # -- responses
 
 
-def _tell(answer: Json, suffix: str) -> None:
-    assert isinstance(answer, dict)
-    rows = answer["Resources"]
+def _tell(response: Json, suffix: str) -> None:
+    assert isinstance(response, dict)
+    rows = response["Resources"]
     assert isinstance(rows, list)
     for row in rows:
         assert isinstance(row, dict)
@@ -527,8 +527,8 @@ def _entries(api: Api, kind: str) -> list[dict[str, Json]]:
     return _objects(api.get(f"/v1/config/{segment(kind)}"))
 
 
-def _objects(answer: Json) -> list[dict[str, Json]]:
-    return [one for one in answer if isinstance(one, dict)] if isinstance(answer, list) else []
+def _objects(response: Json) -> list[dict[str, Json]]:
+    return [one for one in response if isinstance(one, dict)] if isinstance(response, list) else []
 
 
 def _entry_row(entry: dict[str, Json]) -> dict[str, Json]:

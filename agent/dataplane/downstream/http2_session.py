@@ -16,7 +16,7 @@ from mesh.proxy.grpc_status import (
     DEADLINE_EXCEEDED,
     RESOURCE_EXHAUSTED,
     UNAVAILABLE,
-    grpc_answer,
+    grpc_response,
     grpc_trailers,
     is_grpc,
 )
@@ -298,7 +298,7 @@ class Http2Session(Session):
         frames, stream, body = self.frames, delivery.stream, rejected.body
         if delivery.grpc:
             code = RESOURCE_EXHAUSTED if rejected.status == 431 else b""
-            frames.respond(stream, grpc_answer(rejected.status, body.rstrip(), (), code), _UNPARSED)
+            frames.respond(stream, grpc_response(rejected.status, body.rstrip(), (), code), _UNPARSED)
         else:
             headers: Headers = ((b"content-type", b"text/plain"),)
             if rejected.location:

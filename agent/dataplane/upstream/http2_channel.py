@@ -338,7 +338,7 @@ class Http2Channel(Dialed):
         for delivery in deliveries:
             end = delivery.owner
             if isinstance(end, ClientStream):
-                self._answer(end, delivery)
+                self._deliver_response(end, delivery)
         link.flush()
         if frames.broken:
             self._lose_streams("protocol", frames.broken)
@@ -352,7 +352,7 @@ class Http2Channel(Dialed):
             self.owner.http2_terms_changed(self)
 
     @staticmethod
-    def _answer(end: ClientStream, delivery: Delivery) -> None:
+    def _deliver_response(end: ClientStream, delivery: Delivery) -> None:
         attempt = end.attempt
         if attempt is None or end.relayed(delivery):
             return

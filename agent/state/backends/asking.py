@@ -6,14 +6,14 @@ from typing import Protocol
 from agent.rpc.calls import Call, EdgesAsked, EdgesPollCall, RenewSessionCall, SignLeafCall, StatusCall
 from agent.state.backend import Backend
 from mesh.model.ca import IssuedLeaf
-from mesh.model.query import AnswerT
+from mesh.model.query import QueryResultT
 from mesh.model.session import Session
 
 
 class Datacenter(Backend, Protocol):
     """An interface to one datacenter's servers: state reads and writes as in `Backend`, plus any other RPC call."""
 
-    async def ask(self, call: Call[AnswerT]) -> AnswerT:
+    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result.
 
         Raises the error that the server's handler raised, or NoLeader, Unreachable or OutcomeUnknown if the call could
@@ -41,7 +41,7 @@ class AskingBackend(ABC):
     """
 
     @abstractmethod
-    async def ask(self, call: Call[AnswerT]) -> AnswerT:
+    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
 
     async def renew_session(self, session_id: str) -> Session | None:

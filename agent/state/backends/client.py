@@ -24,7 +24,7 @@ from agent.telemetry import Metrics
 from mesh.errors import Code, LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
 from mesh.model.command import AclModeSet, Command, CommandResult
 from mesh.model.formats import knows
-from mesh.model.query import Answer, AnswerT, Asks, ListScopedEntries, ReadOptions
+from mesh.model.query import Asks, IndexedResult, ListScopedEntries, QueryResultT, ReadOptions
 
 _LOG = logging.getLogger("mesh.client")
 
@@ -93,7 +93,7 @@ class ClientBackend(RemoteBackend):
         require_known_by_living(command, self._servers)
         return await super().apply(command)
 
-    async def ask(self, call: Call[AnswerT]) -> AnswerT:
+    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
         try:
             return await super().ask(call)
@@ -101,21 +101,21 @@ class ClientBackend(RemoteBackend):
             if self._views is not None and not call.repeatable:
                 self._views.note_write()
 
-    async def read(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT]:
+    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, from a subscription if possible."""
         is_alone = self._servers.preferred() is None and self.is_alone()
         if self._views is not None and not self._speaker.prepared and not is_alone:
             until = trio.current_time() + options.wait_s
-            answer = await self._views.read(query, options, self._speaker.token)
-            if answer is not None:
-                return answer
+            result = await self._views.read(query, options, self._speaker.token)
+            if result is not None:
+                return result
             if isinstance(query, ListScopedEntries) and not self._views.is_offered:
                 # Blocking queries would deliver a policy that moves between scopes as two changes, with a gap between.
                 raise unknown_to_server("a server", "config entries by scope need subscriptions")
             options = replace(options, wait_s=max(0.0, until - trio.current_time()))
         return await super().read(query, options)
 
-    def read_at_once(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT] | None:
+    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if a subscription has it, or else None."""
         if self._views is None or self._speaker.prepared:
             return None

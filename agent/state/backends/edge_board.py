@@ -41,7 +41,7 @@ class EdgeBoard:
         self._asked = GatedEvent(WAKE_UPS)
         self._missing: set[str] = set()
         self._complete = trio.Event()
-        self._answers: dict[str, EdgesPollCall] = {}
+        self._responses: dict[str, EdgesPollCall] = {}
         self._gathering = trio.Lock()
         self._gathers = 0
         self._signals: dict[SignalsAsked, tuple[float, EdgesGathered]] = {}  # cached results, with expiry times
@@ -63,7 +63,7 @@ class EdgeBoard:
         Returns an empty query with ID 0 if the poll times out. Raises NotLeader if this server loses leadership.
         """
         if self._open and call.answers == self._question:
-            self._answers[call.node] = call
+            self._responses[call.node] = call
             self._missing.discard(call.node)
             if not self._missing:
                 self._complete.set()
@@ -72,7 +72,7 @@ class EdgeBoard:
             while True:
                 if deposed.is_set():
                     raise NotLeader(None)
-                if self._open and call.node not in self._answers:
+                if self._open and call.node not in self._responses:
                     return self._asking
                 await self._asked.wait()
         return EdgesAsked(0, 0.0)
@@ -114,7 +114,7 @@ class EdgeBoard:
         self._missing = set(expected())
         tap = call.tap and replace(call.tap, bytes_max=TAP_BYTES_MAX // max(1, len(self._missing)))
         self._asking = EdgesAsked(self._question, call.since_s, call.towards, call.signals, tap, call.proxies)
-        self._answers, self._open = {}, True
+        self._responses, self._open = {}, True
         self._wake_polls()
         try:
             with trio.move_on_after(max(GATHER_S, len(self._missing) / GATHERED_PER_S)):
@@ -122,39 +122,39 @@ class EdgeBoard:
                     self._complete = trio.Event()
                     with trio.move_on_after(EXPECTED_CHECK_S):  # stop waiting for agents that have failed meanwhile
                         await self._complete.wait()
-                    self._missing = set(expected()) - self._answers.keys()
-            answers = [self._answers[node] for node in sorted(self._answers)]
+                    self._missing = set(expected()) - self._responses.keys()
+            responses = [self._responses[node] for node in sorted(self._responses)]
         finally:
-            self._open, self._answers = False, {}
+            self._open, self._responses = False, {}
         if call.signals is not None:  # older agents ignore `signals` and return edges instead
-            answers = [answer for answer in answers if answer.signals is not None]
+            responses = [result for result in responses if result.signals is not None]
         if call.signals is not None and call.signals.egress:  # and release 0.2.0 returns other metrics
-            answers = [answer for answer in answers if answer.signals and answer.signals.egress is not None]
-        answered = tuple(answer.node for answer in answers)
+            responses = [result for result in responses if result.signals and result.signals.egress is not None]
+        responded = tuple(result.node for result in responses)
         return EdgesGathered(
-            () if call.signals or call.proxies else await _merged_listeners(answers),
-            answered,
-            tuple(sorted(set(expected()) - set(answered))),
-            tuple(one for answer in answers for one in answer.reports),
-            await _merged_signals(answers) if call.signals else None,
-            tuple(answer.tapped for answer in answers if answer.tapped is not None),
-            tuple(NodeProxies(answer.node, answer.proxies) for answer in answers if answer.proxies is not None),
+            () if call.signals or call.proxies else await _merged_listeners(responses),
+            responded,
+            tuple(sorted(set(expected()) - set(responded))),
+            tuple(one for result in responses for one in result.reports),
+            await _merged_signals(responses) if call.signals else None,
+            tuple(result.tapped for result in responses if result.tapped is not None),
+            tuple(NodeProxies(result.node, result.proxies) for result in responses if result.proxies is not None),
         )
 
 
-async def _merged_signals(answers: Sequence[EdgesPollCall]) -> Signals:
+async def _merged_signals(responses: Sequence[EdgesPollCall]) -> Signals:
     reports, turn = SignalsSum(), Turn()
-    for answer in answers:
-        if answer.signals is not None:
-            reports.add(answer.signals)
+    for result in responses:
+        if result.signals is not None:
+            reports.add(result.signals)
             await turn.share()
     return reports.total()
 
 
-async def _merged_listeners(answers: Sequence[EdgesPollCall]) -> tuple[ObservedListener, ...]:
+async def _merged_listeners(responses: Sequence[EdgesPollCall]) -> tuple[ObservedListener, ...]:
     by_service: dict[str, list[ObservedListener]] = {}
-    for answer in answers:
-        for listener in answer.listeners:
+    for result in responses:
+        for listener in result.listeners:
             by_service.setdefault(listener.service, []).append(listener)
     found: list[ObservedListener] = []
     turn = Turn()

@@ -17,7 +17,7 @@ from agent.rpc import Address, RpcPool
 from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, LeaderCall, StatusCall, decode_result
 from agent.system.gate import WAKE_UPS
 from mesh.errors import MeshError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
-from mesh.model.query import AnswerT
+from mesh.model.query import QueryResultT
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -102,12 +102,12 @@ class LeaderCalls:
 
     async def hold(
         self,
-        attempt: Callable[[], Awaitable[AnswerT]],
+        attempt: Callable[[], Awaitable[QueryResultT]],
         *,
         forwarded: bool,
         repeatable: bool = True,
         is_blocking: bool = False,
-    ) -> AnswerT:
+    ) -> QueryResultT:
         """Call `attempt` and return its result, retrying for up to the RPC hold timeout while no leader is reachable.
 
         An attempt that may already have taken effect is retried only if `repeatable` is true. If `forwarded` is true,
@@ -123,7 +123,7 @@ class LeaderCalls:
                     raise
                 await hold.pause(error)
 
-    async def ask(self, here: Callable[[], Awaitable[AnswerT]], call: LeaderCall[AnswerT]) -> AnswerT:
+    async def ask(self, here: Callable[[], Awaitable[QueryResultT]], call: LeaderCall[QueryResultT]) -> QueryResultT:
         """Return the leader's result for `call`: from the function `here` if this server leads, or else by forwarding.
 
         Raises NotLeader if the call was already forwarded once. Raises NoLeader, Unreachable or OutcomeUnknown if
@@ -131,7 +131,7 @@ class LeaderCalls:
         """
         grace_s = 0.0 if call.repeatable else DEPOSED_GRACE_S
 
-        async def attempt() -> AnswerT:
+        async def attempt() -> QueryResultT:
             if self.leadership.is_leader:
                 return await here()
             if call.forwarded:

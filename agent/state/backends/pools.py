@@ -13,7 +13,7 @@ from agent.rpc.calls import EventCall, KeyringCall, KeyringReport, Place, Places
 from agent.state.backends.asking import Datacenter
 from mesh.coordinate import nearest_first
 from mesh.errors import MeshError
-from mesh.gossip.internal_queries import KeyAnswer, encode_key_request
+from mesh.gossip.internal_queries import KeyResponse, encode_key_request
 from mesh.gossip.wire_error import WireError
 
 
@@ -107,14 +107,14 @@ def keyring_report(answers: Mapping[str, bytes], alive: int, *, is_wan: bool, da
     failed = 0
     for node, payload in sorted(answers.items()):
         try:
-            answer = KeyAnswer.decode(payload)
+            result = KeyResponse.decode(payload)
         except WireError as error:
-            answer = KeyAnswer(succeeded=False, text=str(error))
-        failed += not answer.succeeded
-        if answer.text:
-            texts[node] = answer.text
-        keys.update(answer.keys)
-        primary.update([answer.primary] if answer.primary else [])
+            result = KeyResponse(succeeded=False, text=str(error))
+        failed += not result.succeeded
+        if result.text:
+            texts[node] = result.text
+        keys.update(result.keys)
+        primary.update([result.primary] if result.primary else [])
     problem = ""
     if failed:
         problem = f"{failed}/{alive} nodes reported failure"

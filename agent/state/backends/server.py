@@ -32,8 +32,8 @@ from agent.rpc.calls import (
     PrivateKeyCall,
     ReadCall,
     SignLeafCall,
-    StatusAnswer,
     StatusCall,
+    StatusResponse,
     UsageGatherCall,
     UsageReportCall,
     WantImportsCall,
@@ -63,7 +63,16 @@ from mesh.acl.rights import ALL_RIGHTS, Rights, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
 from mesh.gateways.resource_access import depends_on_other_entries
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
-from mesh.model.query import Answer, AnswerT, Asks, ListKv, ListKvKeys, ListServiceHealth, ReadOptions, ReadPeer
+from mesh.model.query import (
+    Asks,
+    IndexedResult,
+    ListKv,
+    ListKvKeys,
+    ListServiceHealth,
+    QueryResultT,
+    ReadOptions,
+    ReadPeer,
+)
 
 # Timeout for relaying to another datacenter. It is generous, because the caller's own timeout cancels the call.
 ELSEWHERE_S = WAIT_S_MAX * (1 + WAIT_JITTER_SHARE) + 2 * RPC_TIMEOUT_S
@@ -88,7 +97,7 @@ _LOCAL_ONLY = (
 CallT = TypeVar("CallT", bound=Call[Any])
 
 
-class _Answerer(NamedTuple):
+class _Handler(NamedTuple):
     by: Callable[[Any], Awaitable[object]]
     has: Callable[[Any], bool]
 
@@ -138,7 +147,7 @@ class ServerBackend(AskingBackend):
         self._wan_addresses = wan_addresses
         self.is_closed: Callable[[], bool] = lambda: False
         """Callback that is true if agents must present a certificate."""
-        self._answerers: dict[type[Call[object]], _Answerer] = {}
+        self._handlers: dict[type[Call[object]], _Handler] = {}
         edges = EdgeBoard()
         leader.leadership.subscribe(edges.abandon)
         self.answer(ApplyCall, self.write)
@@ -164,19 +173,19 @@ class ServerBackend(AskingBackend):
         `has` is an optional predicate on the call. If it returns True, a follower serves the call itself instead of
         forwarding it to the leader.
         """
-        self._answerers[kind] = _Answerer(by, has)
+        self._handlers[kind] = _Handler(by, has)
 
-    async def ask(self, call: Call[AnswerT]) -> AnswerT:
+    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
         if self._speaker is not OWN:
             call = call.said_by(self._speaker)
-        answerer = self._answerers[type(call)]
-        here = cast(Callable[[], Awaitable[AnswerT]], partial(self._answer_here, answerer.by, call))
-        if not isinstance(call, LeaderCall) or call.suits_any_server or answerer.has(call):
+        handler = self._handlers[type(call)]
+        here = cast(Callable[[], Awaitable[QueryResultT]], partial(self._handle_locally, handler.by, call))
+        if not isinstance(call, LeaderCall) or call.suits_any_server or handler.has(call):
             return await here()
         return await self._leader.ask(here, call)
 
-    async def _answer_here(self, by: Callable[[Any], Awaitable[object]], call: Call[Any]) -> object:
+    async def _handle_locally(self, by: Callable[[Any], Awaitable[object]], call: Call[Any]) -> object:
         if not isinstance(call, ApplyCall):
             self._guard.require_call(await self._guard.rights(call.asker, call), call)
         return await by(call)
@@ -222,8 +231,8 @@ class ServerBackend(AskingBackend):
             proxies=(),  # a token reads them with ProxyStatusCall
         )
 
-    async def _status(self, _: StatusCall) -> StatusAnswer:
-        return StatusAnswer(self._leader.shown_address(), self._leader.voters(), self._pools.datacenters())
+    async def _status(self, _: StatusCall) -> StatusResponse:
+        return StatusResponse(self._leader.shown_address(), self._leader.voters(), self._pools.datacenters())
 
     # -- Backend
 
@@ -266,24 +275,24 @@ class ServerBackend(AskingBackend):
         self._writes.check(call.command)
         return await self.ask(call)
 
-    async def read(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT]:
+    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, blocking if `options.min_index` > 0."""
         until, speaker = self._reads.until(options), self._speaker
 
-        def attempt() -> Awaitable[Answer[AnswerT]]:
+        def attempt() -> Awaitable[IndexedResult[QueryResultT]]:
             if self._reads.may_answer(options):
                 return self._read_here(query, options, speaker, until)
             return self._results.read(query, speaker, partial(self._read_at_leader, query, options, speaker, until))
 
         return await self._leader.hold(attempt, forwarded=False, is_blocking=options.min_index > 0)
 
-    def read_at_once(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT] | None:
+    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return a query's result if the local state can serve it now, or None if the caller must await `read`."""
         rights = self._rights_at_hand(query)
-        answer = None if rights is None else self._reads.at_once(query, options)
-        if answer is None or rights is None or rights is ALL_RIGHTS:
-            return answer
-        return None if self._guard.is_slow(rights, query, answer) else self._guard.seen(rights, query, answer)
+        result = None if rights is None else self._reads.at_once(query, options)
+        if result is None or rights is None or rights is ALL_RIGHTS:
+            return result
+        return None if self._guard.is_slow(rights, query, result) else self._guard.seen(rights, query, result)
 
     def _rights_at_hand(self, asked: object) -> Rights | None:
         """Return the caller's permissions if they are available without RPC, or else None.
@@ -305,15 +314,15 @@ class ServerBackend(AskingBackend):
         return self._reads.tell_change(query, index, wake)
 
     async def _read_here(
-        self, query: Asks[AnswerT], options: ReadOptions, speaker: Principal, until: float
-    ) -> Answer[AnswerT]:
+        self, query: Asks[QueryResultT], options: ReadOptions, speaker: Principal, until: float
+    ) -> IndexedResult[QueryResultT]:
         rights, acl_index = await self._guard.rights(speaker, query), self._guard.acl_index
         if options.min_index or isinstance(query, ListKv | ListKvKeys):
             self._guard.require_read(rights, query)  # deny before blocking, or before reading a large tree
-        answer = await self._reads.run(query, options, until)
+        result = await self._reads.run(query, options, until)
         if options.min_index or acl_index != self._guard.acl_index:  # permissions may have changed during the wait
             rights = await self._guard.rights(speaker, query)
-        return await self._guard.seen_in_slices(rights, query, answer)
+        return await self._guard.seen_in_slices(rights, query, result)
 
     def _read_at_leader(
         self, query: Asks[object], options: ReadOptions, speaker: Principal, until: float, part: Part | None
@@ -361,9 +370,9 @@ class ServerBackend(AskingBackend):
         require_role(call, caller, datacenter=self._datacenter, is_closed=self.is_closed())
         if caller.role != "server" or caller.datacenter != self._datacenter:  # local servers name the caller
             call = call.said_by(replace(call.asker, agent=caller.node or ANY_NODE))
-        return await self._answer(call)
+        return await self._handle_call(call)
 
-    async def _answer(self, call: Call[object]) -> bytes:
+    async def _handle_call(self, call: Call[object]) -> bytes:
         if isinstance(call, ReadCall) and call.part is not None and call.part.result_id:
             # The read was counted and authorized with its first part.
             return await self._admitted(call, partial(self._read_on, call, call.part))
@@ -404,8 +413,8 @@ class ServerBackend(AskingBackend):
 
             async def attempt() -> bytes:
                 if self._reads.may_answer(options):
-                    answer = await self._read_here(query, options, speaker, until)
-                    return await self._sender.first(query, answer, in_parts=call.part is not None)
+                    result = await self._read_here(query, options, speaker, until)
+                    return await self._sender.first(query, result, in_parts=call.part is not None)
                 if call.forwarded:
                     raise NotLeader(self._leader.leadership.leader_id)
                 return await self._read_at_leader(query, options, speaker, until, call.part)
@@ -438,4 +447,4 @@ class ServerBackend(AskingBackend):
         if isinstance(asked, _LOCAL_ONLY):
             # In particular, a datacenter's CA signs certificates only for its own agents.
             raise Refused(f"{type(asked).__name__} is for the agents of datacenter {call.datacenter} only")
-        return await self._answer(asked.said_by(replace(asked.asker, agent=ELSEWHERE)))
+        return await self._handle_call(asked.said_by(replace(asked.asker, agent=ELSEWHERE)))

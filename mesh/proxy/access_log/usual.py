@@ -53,13 +53,13 @@ def envoy_line() -> Line:
             path, forwarded_for = escaped(path), escaped(forwarded_for)
             agent, request_id = escaped(agent), escaped(request_id)
         started_at = exchange.started_at
-        answer = exchange.response_head
+        response = exchange.response_head
         protocol = b' HTTP/2" ' if head.http2 else b' HTTP/1.1" ' if head.http_minor else b' HTTP/1.0" '
         return b"".join(
             (
                 stamp.text(started_at + offset_s), method or b"-", b" ", path or b"-",
                 protocol if head is not NO_REQUEST else b' -" ',
-                decimal(exchange.status if answer is None else answer.status), b" ",
+                decimal(exchange.status if response is None else response.status), b" ",
                 exchange.flags.encode() or b"-", b" ",
                 decimal(exchange.bytes_received), b" ",
                 decimal(exchange.bytes_sent), b" ",
@@ -113,7 +113,7 @@ def consul_line(of_others: Line) -> Line:
     `of_others` is that compiled format. It handles the entries that are not requests.
     """
     stamp = Stamp('{"start_time":"%Y-%m-%dT%H:%M:%S.', 'Z"')
-    asked, answered, agents, fars, nears = _Known(), _Known(), _Known(), _Known(), _Known()
+    asked, response_members, agents, fars, nears = _Known(), _Known(), _Known(), _Known(), _Known()
 
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
         if not isinstance(exchange, Exchange):  # compiled code reads its fields ten times faster
@@ -128,15 +128,17 @@ def consul_line(of_others: Line) -> Line:
         if request is None:
             request = asked.keep(key, _named(("route_name", exchange.route_name), ("method", method)) + b',"path":')
 
-        answer = exchange.response_head
-        status = decimal(exchange.status if answer is None else answer.status)
+        result = exchange.response_head
+        status = decimal(exchange.status if result is None else result.status)
         failure = exchange.upstream_failure
         flags, details = exchange.flags, response_code_details(exchange) if failure else exchange.details
         key = (status, flags, details)
-        response = answered.get(key)
+        response = response_members.get(key)
         if response is None:
             told = _named(("response_flags", flags or "-"), ("response_code_details", details))
-            response = answered.keep(key, status + told + b',"connection_termination_details":null,"bytes_received":')
+            response = response_members.keep(
+                key, status + told + b',"connection_termination_details":null,"bytes_received":'
+            )
 
         key = (forwarded_for, agent)
         client = agents.get(key)

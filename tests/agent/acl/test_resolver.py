@@ -16,7 +16,7 @@ from mesh.acl.usage import Usage
 from mesh.errors import NoLeader, PermissionDenied, UnknownToken, Unreachable
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.command import AclDelete, AclModeSet, AclSet, KvSet
-from mesh.model.query import Answer, ListAcl, ReadMeta, ReadOptions
+from mesh.model.query import IndexedResult, ListAcl, ReadMeta, ReadOptions
 from mesh.state.store import Store
 from tests.support.agents.clusters import Running, World, three_servers, until, world
 
@@ -119,14 +119,14 @@ class Servers:
         self.may_judge = True
         self.changed = trio.Event()
 
-    async def read(self, query: object, options: object) -> Answer[AclMode]:
+    async def read(self, query: object, options: object) -> IndexedResult[AclMode]:
         if self.is_away:
             raise Unreachable("no server")
         while options.min_index >= self.index:
             await self.changed.wait()
             if self.is_away:
                 raise Unreachable("no server")
-        return Answer(self.mode, ReadMeta(self.index))
+        return IndexedResult(self.mode, ReadMeta(self.index))
 
     async def ask(self, call: object) -> ResolvedToken:
         await trio.lowlevel.checkpoint()

@@ -36,9 +36,9 @@ async def ask(api: Api) -> Ask:
 
 
 async def made(ask: Ask, kind: str, **body: object) -> dict:
-    answer = await ask("PUT", f"/v1/acl/{kind}", body)
-    assert answer.status_code == 200, answer.text
-    return answer.json()
+    response = await ask("PUT", f"/v1/acl/{kind}", body)
+    assert response.status_code == 200, response.text
+    return response.json()
 
 
 async def test_the_bootstrap_token_is_created_once_and_has_every_permission(api):
@@ -160,8 +160,8 @@ async def test_a_tokens_expiration_is_a_time_or_a_duration(ask):
 async def test_a_rejected_request_states_the_reason(api, ask, method, path, body, status, text):
     for row in (*builtin.BUILTIN_POLICIES.values(), builtin.ANONYMOUS):  # as a leader writes them
         await api.backend.apply(AclSet(row))
-    answer = await ask(method, f"/v1/acl/{path}", body)
-    assert (answer.status_code, answer.text[: len(text)]) == (status, text)
+    response = await ask(method, f"/v1/acl/{path}", body)
+    assert (response.status_code, response.text[: len(text)]) == (status, text)
 
 
 async def test_writes_need_permission(ask):
@@ -237,14 +237,14 @@ async def test_the_agents_tokens_can_be_set_and_permissions_can_be_queried(ask):
     assert "agent:write" in (await ask("PUT", "/v1/agent/token/dns", {"Token": "x"}, token="")).text
     asked = [{"Resource": "key", "Segment": "a", "Access": "read"}, {"Resource": "acl", "Access": "write"}]
     for token, allow in ((None, True), ("", False)):
-        answer = await ask("POST", "/v1/internal/acl/authorize", asked, token=token)
-        assert answer.json() == [question | {"Allow": allow} for question in asked]
+        response = await ask("POST", "/v1/internal/acl/authorize", asked, token=token)
+        assert response.json() == [question | {"Allow": allow} for question in asked]
     assert (await ask("GET", "/v1/acl/replication", token="")).json()["Enabled"] is False
 
 
 async def test_reads_report_how_fresh_they_are(ask):
     policy = await made(ask, "policy", Name="p", Rules=READ_A)
     for path in ("policies", f"policy/{policy['ID']}", "roles", "tokens", "token/self", "auth-methods"):
-        answer = await ask("GET", f"/v1/acl/{path}")
-        assert answer.headers["X-Consul-KnownLeader"] == "true", path
-        assert int(answer.headers["X-Consul-Index"]) > 0, path
+        response = await ask("GET", f"/v1/acl/{path}")
+        assert response.headers["X-Consul-KnownLeader"] == "true", path
+        assert int(response.headers["X-Consul-Index"]) > 0, path

@@ -14,8 +14,8 @@ async def test_a_leaf_belongs_to_the_listed_roots(agent: Agent) -> None:
     assert "PrivateKey" not in str(sorted(roots["Roots"][0])).replace("PrivateKeyType", "").replace(
         "PrivateKeyBits", ""
     )
-    answer = await agent.get("/v1/agent/connect/ca/leaf/web")
-    leaf = answer.json()
+    response = await agent.get("/v1/agent/connect/ca/leaf/web")
+    leaf = response.json()
     assert set(leaf) == {
         "SerialNumber", "CertPEM", "PrivateKeyPEM", "Service", "ServiceURI", "ValidAfter", "ValidBefore",
         "CreateIndex", "ModifyIndex",
@@ -23,7 +23,7 @@ async def test_a_leaf_belongs_to_the_listed_roots(agent: Agent) -> None:
     assert leaf["Service"] == "web"
     assert leaf["ServiceURI"] == f"spiffe://{roots['TrustDomain']}/ns/default/dc/dc1/svc/web"
     assert leaf["PrivateKeyPEM"].startswith("-----BEGIN")
-    assert int(answer.headers["x-consul-index"]) == leaf["ModifyIndex"]
+    assert int(response.headers["x-consul-index"]) == leaf["ModifyIndex"]
     again = await agent.get("/v1/agent/connect/ca/leaf/web", index=str(leaf["ModifyIndex"]), wait="10ms")
     assert again.json() == leaf
 
@@ -53,9 +53,9 @@ async def test_authorize_follows_intentions_and_trust_domain(agent: Agent) -> No
         ),
         ({"Bogus": "1"}, 'unknown field "Bogus"'),
     ):
-        answer = await ask(wrong)
-        assert answer.status_code == 400
-        assert text in answer.text
+        response = await ask(wrong)
+        assert response.status_code == 400
+        assert text in response.text
 
 
 async def test_authorize_denies_nothing_in_audit_mode(agent: Agent) -> None:
@@ -64,9 +64,9 @@ async def test_authorize_denies_nothing_in_audit_mode(agent: Agent) -> None:
     body = {"Target": "db", "ClientCertURI": f"spiffe://{domain}/ns/default/dc/dc1/svc/web"}
 
     async def authorized() -> bool:
-        answer = (await agent.http.post("/v1/agent/connect/authorize", json=body)).json()
-        assert answer["Reason"].endswith("; not enforced: audit mode") is answer["Authorized"]
-        return bool(answer["Authorized"])
+        response = (await agent.http.post("/v1/agent/connect/authorize", json=body)).json()
+        assert response["Reason"].endswith("; not enforced: audit mode") is response["Authorized"]
+        return bool(response["Authorized"])
 
     audit = {"mesh-intentions": "audit"}
     await agent.backend.apply(IntentionUpsert(Intention("web", "db", "deny", meta=audit)))

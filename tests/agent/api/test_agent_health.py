@@ -34,8 +34,8 @@ async def test_the_replace_checks_parameter_takes_true_or_no_value(agent: Agent)
 
 async def test_a_heartbeat_for_a_check_without_a_ttl_fails(agent: Agent) -> None:
     await agent.put("/v1/agent/check/register", {"Name": "tcp", "TCP": "127.0.0.1:1", "Interval": "60s"})
-    answer = await agent.put("/v1/agent/check/pass/tcp")
-    assert (answer.status_code, answer.text) == (500, 'CheckID "tcp" does not have associated TTL')
+    response = await agent.put("/v1/agent/check/pass/tcp")
+    assert (response.status_code, response.text) == (500, 'CheckID "tcp" does not have associated TTL')
 
 
 async def test_health_by_name_is_the_worst_instance_and_counts_node_checks(agent: Agent) -> None:
@@ -44,9 +44,9 @@ async def test_health_by_name_is_the_worst_instance_and_counts_node_checks(agent
         await agent.put("/v1/agent/service/register", body)
     assert (await agent.get("/v1/agent/health/service/name/web")).status_code == 200
     await agent.put("/v1/agent/check/fail/service:web-2")
-    answer = await agent.get("/v1/agent/health/service/name/web")
-    assert answer.status_code == 503
-    assert [one["AggregatedStatus"] for one in answer.json()] == ["passing", "critical"]
+    response = await agent.get("/v1/agent/health/service/name/web")
+    assert response.status_code == 503
+    assert [one["AggregatedStatus"] for one in response.json()] == ["passing", "critical"]
     await agent.put("/v1/agent/check/register", {"Name": "disk", "TTL": "30s", "Status": "warning"})
     assert (await agent.get("/v1/agent/health/service/id/web-1")).status_code == 429
     plain = {"Accept": "text/plain"}
@@ -97,6 +97,6 @@ async def test_maintenance_is_a_critical_check_until_it_ends(agent: Agent) -> No
 async def test_an_invalid_maintenance_request_names_what_is_missing(
     agent: Agent, path: str, status: int, beginning: str
 ) -> None:
-    answer = await agent.put(path)
-    assert answer.status_code == status
-    assert answer.text.startswith(beginning)
+    response = await agent.put(path)
+    assert response.status_code == status
+    assert response.text.startswith(beginning)

@@ -14,8 +14,8 @@ from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_self_describes_the_agent_and_hides_its_key(agent: Agent) -> None:
-    answer = await agent.get("/v1/agent/self")
-    told = answer.json()
+    response = await agent.get("/v1/agent/self")
+    told = response.json()
     assert told["Config"]["NodeName"] == "node-1"
     assert told["Config"]["NodeID"] == NODE_ID
     assert told["Config"]["Datacenter"] == "dc1"
@@ -25,7 +25,7 @@ async def test_self_describes_the_agent_and_hides_its_key(agent: Agent) -> None:
     assert told["DebugConfig"]["EncryptKey"] == "hidden"
     assert told["DebugConfig"]["DNSAddrs"] == ["tcp://127.0.0.1:8600", "udp://127.0.0.1:8600"]
     assert (told["DebugConfig"]["MaxQueryTime"], told["DebugConfig"]["GossipLANProbeTimeout"]) == ("10m0s", "500ms")
-    assert "secret-gossip" not in answer.text
+    assert "secret-gossip" not in response.text
     assert told["Member"]["Name"] == "node-1"
     assert told["Member"]["Status"] == 1
     assert told["Meta"] == {"rack": "7"}
@@ -47,8 +47,8 @@ async def test_join_members_and_force_leave_work_together(agent: Agent, nursery:
     other = gossip_driver("node-2")
     await nursery.start(other.run)
     host, port = other.address
-    answer = await agent.put(f"/v1/agent/join/{host}:{port}")
-    assert (answer.status_code, answer.content) == (200, b"")
+    response = await agent.put(f"/v1/agent/join/{host}:{port}")
+    assert (response.status_code, response.content) == (200, b"")
     members = {member["Name"]: member for member in (await agent.get("/v1/agent/members")).json()}
     assert set(members) == {"node-1", "node-2"}
     assert members["node-2"] == {
@@ -62,22 +62,22 @@ async def test_join_members_and_force_leave_work_together(agent: Agent, nursery:
 
 
 async def test_a_failed_join_is_a_500_that_names_the_address(agent: Agent) -> None:
-    answer = await agent.put("/v1/agent/join/127.0.0.1:1")
-    assert answer.status_code == 500
-    assert "127.0.0.1:1" in answer.text
+    response = await agent.put("/v1/agent/join/127.0.0.1:1")
+    assert response.status_code == 500
+    assert "127.0.0.1:1" in response.text
 
 
 async def test_a_client_agent_reports_that_it_has_no_wan_pool(agent: Agent) -> None:
     assert (await agent.get("/v1/agent/members", wan="1")).json() == []
     for path in ("join", "force-leave"):
-        answer = await agent.put(f"/v1/agent/{path}/a?wan=1")
-        assert answer.status_code == 500
-        assert answer.text.startswith("Must be a server to")
+        response = await agent.put(f"/v1/agent/{path}/a?wan=1")
+        assert response.status_code == 500
+        assert response.text.startswith("Must be a server to")
 
 
 async def test_leave_responds_after_the_agent_has_left(agent: Agent) -> None:
-    answer = await agent.put("/v1/agent/leave")
-    assert (answer.status_code, answer.content, agent.left) == (200, b"", ["left"])
+    response = await agent.put("/v1/agent/leave")
+    assert (response.status_code, response.content, agent.left) == (200, b"", ["left"])
     assert (await agent.get("/v1/agent/leave")).status_code == 405
 
 
@@ -85,9 +85,9 @@ async def test_the_prometheus_format_is_empty_while_retention_is_off(agent: Agen
     agent.metrics.count("consul.api.test")
     told = (await agent.get("/v1/agent/metrics")).json()
     assert set(told) == {"Timestamp", "Gauges", "Points", "Counters", "Samples"}
-    answer = await agent.get("/v1/agent/metrics", format="prometheus")
-    assert (answer.status_code, answer.text) == (200, "")
-    assert answer.headers["x-consul-reason"].startswith("Prometheus is not enabled")
+    response = await agent.get("/v1/agent/metrics", format="prometheus")
+    assert (response.status_code, response.text) == (200, "")
+    assert response.headers["x-consul-reason"].startswith("Prometheus is not enabled")
 
 
 class TestWithRetention:
@@ -97,10 +97,10 @@ class TestWithRetention:
 
     async def test_the_prometheus_format_is_text(self, agent: Agent) -> None:
         agent.metrics.count("consul.api.test")
-        answer = await agent.get("/v1/agent/metrics", format="prometheus")
-        assert answer.status_code == 200
-        assert answer.headers["content-type"].startswith("text/plain; version=0.0.4")
-        assert "consul_api_test 1" in answer.text
+        response = await agent.get("/v1/agent/metrics", format="prometheus")
+        assert response.status_code == 200
+        assert response.headers["content-type"].startswith("text/plain; version=0.0.4")
+        assert "consul_api_test 1" in response.text
 
 
 async def streamed(agent: Agent, target: str, wanted: bytes, begun: Callable[[], None] = lambda: None) -> bytes:

@@ -131,9 +131,9 @@ def served():
 
 def test_the_configuration_covers_all_workers_and_lists_what_is_not_served(served):
     served.problems.append(Problem("web-sidecar-proxy", "web", "its port is taken"))
-    answer = httpx.get(f"{served.url}/v1/agent/proxy/config?service=web").json()
-    assert answer["Problems"] == [{"ProxyId": "web-sidecar-proxy", "Service": "web", "Reason": "its port is taken"}]
-    (only,) = answer["Workers"]
+    response = httpx.get(f"{served.url}/v1/agent/proxy/config?service=web").json()
+    assert response["Problems"] == [{"ProxyId": "web-sidecar-proxy", "Service": "web", "Reason": "its port is taken"}]
+    (only,) = response["Workers"]
     assert (only["Pid"], only["Version"], only["Refused"]) == (1, 5, None)
     assert (only["Endpoints"][0]["State"], only["Endpoints"][0]["CircuitBreaker"]) == ("healthy", "")
     served.problems.clear()
@@ -174,8 +174,8 @@ def test_a_client_that_leaves_ends_its_tap(served):
     ],
 )
 def test_an_invalid_tap_is_rejected_before_it_begins(served, query, status, text):
-    answer = httpx.get(f"{served.url}/v1/agent/proxy/tap?{query}")
-    assert (answer.status_code, text in answer.text) == (status, True)
+    response = httpx.get(f"{served.url}/v1/agent/proxy/tap?{query}")
+    assert (response.status_code, text in response.text) == (status, True)
 
 
 def test_a_workers_rejection_is_reported_before_and_during_the_response(served):
@@ -187,13 +187,13 @@ def test_a_workers_rejection_is_reported_before_and_during_the_response(served):
 
 def test_a_tap_outlives_the_only_worker(served):
     served.views.batches = [((), 0), ((record(),), 1), Unreachable("it died"), ((record(path="/b"),), 0)]
-    answer = httpx.get(f"{served.url}/v1/agent/proxy/tap?max=2")
-    assert [json.loads(line).get("Path") for line in answer.text.splitlines()] == ["/a", None, "/b"]
+    response = httpx.get(f"{served.url}/v1/agent/proxy/tap?max=2")
+    assert [json.loads(line).get("Path") for line in response.text.splitlines()] == ["/a", None, "/b"]
 
 
 def test_a_tap_of_a_service_without_a_sidecar_is_rejected(served):
-    answer = httpx.get(f"{served.url}/v1/agent/proxy/tap?service=nobody")
-    assert (answer.status_code, answer.text) == (404, "This agent serves no sidecar for the service 'nobody'")
+    response = httpx.get(f"{served.url}/v1/agent/proxy/tap?service=nobody")
+    assert (response.status_code, response.text) == (404, "This agent serves no sidecar for the service 'nobody'")
     served.views.batches = [((), 0), ((record(),), 0)]
     assert httpx.get(f"{served.url}/v1/agent/proxy/tap?service=web&max=1").status_code == 200
 

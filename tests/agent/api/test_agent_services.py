@@ -15,8 +15,8 @@ from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_registering_returns_an_empty_200_and_the_service_is_listed_exactly(agent: Agent) -> None:
-    answer = await agent.put("/v1/agent/service/register", WEB)
-    assert (answer.status_code, answer.content) == (200, b"")
+    response = await agent.put("/v1/agent/service/register", WEB)
+    assert (response.status_code, response.content) == (200, b"")
     assert (await agent.get("/v1/agent/services")).json() == {
         "web-1": {
             "ID": "web-1",
@@ -88,10 +88,10 @@ async def test_a_sidecar_is_listed_with_its_proxy(agent: Agent) -> None:
     ],
 )
 async def test_bad_requests_are_400_with_consuls_text(agent: Agent, path: str, body: object, text: str) -> None:
-    answer = await agent.put(f"/v1/agent/{path}", body)
-    assert answer.status_code == 400
-    assert answer.text.startswith(text)
-    assert answer.headers["content-type"].startswith("text/plain")
+    response = await agent.put(f"/v1/agent/{path}", body)
+    assert response.status_code == 400
+    assert response.text.startswith(text)
+    assert response.headers["content-type"].startswith("text/plain")
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,9 @@ async def test_bad_requests_are_400_with_consuls_text(agent: Agent, path: str, b
 async def test_script_checks_are_rejected_unless_the_configuration_allows_them(
     agent: Agent, path: str, body: object
 ) -> None:
-    answer = await agent.http.put(f"/v1/agent/{path}", json=body)
-    assert answer.status_code == 500
-    assert "enable_script_checks" in answer.text
+    response = await agent.http.put(f"/v1/agent/{path}", json=body)
+    assert response.status_code == 500
+    assert "enable_script_checks" in response.text
     assert (await agent.http.get("/v1/agent/checks")).json() == {}
     assert (await agent.http.get("/v1/agent/services")).json() == {}
 
@@ -129,13 +129,13 @@ async def test_script_checks_are_rejected_unless_the_configuration_allows_them(
     ],
 )  # fmt: skip
 async def test_unknown_ids_are_404(agent: Agent, method: str, path: str, text: str) -> None:
-    answer = await agent.http.request(method, f"/v1/agent/{path}")
-    assert (answer.status_code, answer.text) == (404, text)
+    response = await agent.http.request(method, f"/v1/agent/{path}")
+    assert (response.status_code, response.text) == (404, text)
 
 
 async def test_a_check_of_an_unknown_service_is_404(agent: Agent) -> None:
-    answer = await agent.put("/v1/agent/check/register", {"Name": "c", "TTL": "1s", "ServiceID": "x"})
-    assert (answer.status_code, answer.text) == (404, 'ServiceID "x" does not exist')
+    response = await agent.put("/v1/agent/check/register", {"Name": "c", "TTL": "1s", "ServiceID": "x"})
+    assert (response.status_code, response.text) == (404, 'ServiceID "x" does not exist')
 
 
 async def test_ids_with_slashes_and_spaces_work(agent: Agent) -> None:
@@ -159,15 +159,15 @@ async def test_filters_select_services_and_checks(agent: Agent) -> None:
 @asynccontextmanager
 async def waiting(agent: Agent, service_id: str, content: str) -> AsyncIterator[list[httpx.Response]]:
     """Asks for a service that is no longer as `content` has it; after the block the answer is there."""
-    answers: list[httpx.Response] = []
+    responses: list[httpx.Response] = []
 
     async def ask() -> None:
-        answers.append(await agent.get(f"/v1/agent/service/{service_id}", hash=content, wait="60s"))
+        responses.append(await agent.get(f"/v1/agent/service/{service_id}", hash=content, wait="60s"))
 
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask)
-            yield answers
+            yield responses
 
 
 async def test_hash_blocking_returns_on_a_change_and_at_the_end_of_the_wait(agent: Agent) -> None:
@@ -177,11 +177,11 @@ async def test_hash_blocking_returns_on_a_change_and_at_the_end_of_the_wait(agen
     assert first.headers["x-consul-contenthash"] == content
     assert (await agent.get("/v1/agent/service/web-1", hash="other", wait="10s")).json() == first.json()
     assert (await agent.get("/v1/agent/service/web-1", hash=content, wait="10ms")).json() == first.json()
-    async with waiting(agent, "web-1", content) as answers:
+    async with waiting(agent, "web-1", content) as responses:
         agent.state.update_check("service:web-1", status="passing", output="")  # not part of the service
         await agent.put("/v1/agent/service/register", {**WEB, "Port": 81})
-    assert answers[0].json()["Port"] == 81
-    assert answers[0].json()["ContentHash"] != content
+    assert responses[0].json()["Port"] == 81
+    assert responses[0].json()["ContentHash"] != content
 
 
 async def test_a_proxy_is_shown_with_the_mode_that_takes_effect(agent: Agent) -> None:
@@ -192,18 +192,18 @@ async def test_a_proxy_is_shown_with_the_mode_that_takes_effect(agent: Agent) ->
     shown = (await agent.get("/v1/agent/service/proxy")).json()
     assert shown["Proxy"]["Mode"] == ""
     assert shown["Proxy"]["TransparentProxy"] == transparent
-    async with waiting(agent, "proxy", shown["ContentHash"]) as answers:
+    async with waiting(agent, "proxy", shown["ContentHash"]) as responses:
         await agent.get("/v1/agent/service/proxy")  # by now the other one waits, or will see the change at once
         agent.defaults.put(ConfigEntry("proxy-defaults", "global", {"Mode": "transparent"}))
-    assert answers[0].json()["Proxy"]["Mode"] == "transparent"
+    assert responses[0].json()["Proxy"]["Mode"] == "transparent"
 
 
 async def test_a_blocking_query_returns_when_its_service_is_deregistered(agent: Agent) -> None:
     await agent.put("/v1/agent/service/register", WEB)
     content = (await agent.get("/v1/agent/service/web-1")).json()["ContentHash"]
-    async with waiting(agent, "web-1", content) as answers:
+    async with waiting(agent, "web-1", content) as responses:
         await agent.put("/v1/agent/service/deregister/web-1")
-    assert answers[0].status_code == 404
+    assert responses[0].status_code == 404
 
 
 @pytest.mark.interop
@@ -243,8 +243,8 @@ async def test_py_consul_registers_sends_heartbeats_and_deregisters(agent: Agent
 async def test_keys_of_a_proxy_without_effect_are_reported_in_headers(agent: Agent) -> None:
     upstream = {"DestinationName": "db", "LocalBindPort": 9191, "Config": {"ConnectTimeoutMs": 1, "retries": 2}}
     proxy = {"Config": {"protocol": "http", "envoy_local_cluster_json": "{}"}, "Upstreams": [upstream]}
-    answer = await agent.put("/v1/agent/service/register", {**WEB, "Connect": {"SidecarService": {"Proxy": proxy}}})
-    assert answer.headers.get_list("warning") == [
+    response = await agent.put("/v1/agent/service/register", {**WEB, "Connect": {"SidecarService": {"Proxy": proxy}}})
+    assert response.headers.get_list("warning") == [
         r'299 - "the unknown key \"retries\" in the Config of upstream db has no effect"',
         r'299 - "\"envoy_local_cluster_json\" has no effect unless Envoy runs the proxy"',
     ]

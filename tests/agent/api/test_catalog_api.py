@@ -288,8 +288,8 @@ async def test_several_ports_and_untyped_upstreams_come_back_as_sent(api):
     ports = [{"Name": "http", "Port": 8080}, {"Name": "metrics", "Port": 9100, "Default": True}]
     proxy = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}
     service = {"Service": "web", "Kind": "connect-proxy", "Ports": ports, "Proxy": proxy}
-    answer = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": service})
-    assert answer.status_code == 200, answer.text
+    response = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": service})
+    assert response.status_code == 200, response.text
     (row,) = (await api.get("/v1/health/service/web")).json()
     assert (row["Service"]["Port"], row["Service"]["Ports"]) == (9100, ports)
     assert not row["Service"]["Proxy"]["Upstreams"][0].get("DestinationType")
@@ -314,8 +314,8 @@ async def test_beside_older_servers_an_upstream_has_a_type_and_several_ports_are
     for row in (await api.get("/v1/health/service/web")).json():
         assert row["Service"]["Proxy"]["Upstreams"][0]["DestinationType"] == "service"
     several = service | {"Port": 0, "Ports": [{"Name": "a", "Port": 1}]}
-    answer = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": several})
-    assert (answer.status_code, answer.text) == (500, "server s1 would lose part of this")
+    response = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": several})
+    assert (response.status_code, response.text) == (500, "server s1 would lose part of this")
 
 
 @pytest.mark.parametrize(
@@ -328,8 +328,10 @@ async def test_beside_older_servers_an_upstream_has_a_type_and_several_ports_are
     ],
 )
 async def test_invalid_ports_are_rejected(api, given, text):
-    answer = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": {"Service": "web"} | given})
-    assert (answer.status_code, text in answer.text) == (400, True), answer.text
+    response = await api.put(
+        "/v1/catalog/register", {"Node": "n", "Address": "a", "Service": {"Service": "web"} | given}
+    )
+    assert (response.status_code, text in response.text) == (400, True), response.text
 
 
 async def test_deregister_removes_a_service_a_check_or_a_node(api):

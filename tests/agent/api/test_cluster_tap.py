@@ -56,9 +56,11 @@ async def lines(nursery: trio.Nursery, cluster: Cluster, query: str) -> tuple[in
     await server.listen()
     nursery.start_soon(server.run)
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{server.addresses[0][1]}", trust_env=False) as client:
-        answer = await client.get(f"/v1/mesh/tap?{query}", headers={"X-Consul-Token": "secret"})
+        response = await client.get(f"/v1/mesh/tap?{query}", headers={"X-Consul-Token": "secret"})
     nursery.cancel_scope.cancel()
-    return answer.status_code, [json.loads(line) for line in answer.text.splitlines()] if answer.is_success else []
+    return response.status_code, [
+        json.loads(line) for line in response.text.splitlines()
+    ] if response.is_success else []
 
 
 async def test_requests_of_all_agents_arrive_in_order_and_missing_agents_are_named(autojump_clock, nursery):

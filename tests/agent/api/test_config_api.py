@@ -142,8 +142,8 @@ async def test_any_entry_that_would_break_a_chain_is_rejected(api, monkeypatch, 
     monkeypatch.setattr(chain_check, "ENTRIES_AT_ONCE", entries_at_once)
 
     async def refused(body: dict[str, object], text: str) -> None:
-        answer = await api.put("/v1/config", {"Name": "web", **body})
-        assert (answer.status_code, text in answer.text) == (500, True), answer.text
+        reply = await api.put("/v1/config", {"Name": "web", **body})
+        assert (reply.status_code, text in reply.text) == (500, True), reply.text
 
     splitter = {"Kind": "service-splitter", "Splits": [{"Weight": 100, "ServiceSubset": "v1"}]}
     resolver = {"Kind": "service-resolver", "Subsets": {"v1": {"Filter": "Service.Meta.v == 1"}}}
@@ -154,17 +154,17 @@ async def test_any_entry_that_would_break_a_chain_is_rejected(api, monkeypatch, 
     assert (await api.put("/v1/config", {"Name": "web", **splitter})).text == "true"
     await refused({"Kind": "service-defaults"}, "does not permit advanced routing")
     for kind in ("service-resolver", "service-defaults"):
-        answer = await api.http.delete(f"/v1/config/{kind}/web")
-        assert answer.status_code == 500
+        response = await api.http.delete(f"/v1/config/{kind}/web")
+        assert response.status_code == 500
     assert (await api.http.delete("/v1/config/service-splitter/web")).status_code == 200
     assert (await api.http.delete("/v1/config/service-resolver/web")).status_code == 200
 
 
 async def test_two_gateways_cannot_share_a_name(api):
     for kind, status in (("ingress-gateway", 200), ("terminating-gateway", 500)):
-        answer = await api.put("/v1/config", {"Kind": kind, "Name": "front"})
-        assert answer.status_code == status
-    assert 'a "ingress-gateway" config entry with that name already exists' in answer.text
+        response = await api.put("/v1/config", {"Kind": kind, "Name": "front"})
+        assert response.status_code == status
+    assert 'a "ingress-gateway" config entry with that name already exists' in response.text
 
 
 @pytest.mark.parametrize(
@@ -177,14 +177,14 @@ async def test_two_gateways_cannot_share_a_name(api):
 )
 async def test_routes_that_sidecars_cannot_serve_are_rejected(api, route, text):
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
-    answer = await api.put("/v1/config", {"Kind": "service-router", "Name": "web", "Routes": [route]})
-    assert (answer.status_code, text in answer.text) == (500, True), answer.text
+    response = await api.put("/v1/config", {"Kind": "service-router", "Name": "web", "Routes": [route]})
+    assert (response.status_code, text in response.text) == (500, True), response.text
 
 
 async def test_unsupported_load_balancing_is_rejected(api):
     hashing = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "a b"}]}
-    answer = await api.put("/v1/config", {"Kind": "service-resolver", "Name": "web", "LoadBalancer": hashing})
-    assert (answer.status_code, "'a b' is not a valid header name" in answer.text) == (500, True), answer.text
+    response = await api.put("/v1/config", {"Kind": "service-resolver", "Name": "web", "LoadBalancer": hashing})
+    assert (response.status_code, "'a b' is not a valid header name" in response.text) == (500, True), response.text
 
 
 @pytest.mark.parametrize(
@@ -240,8 +240,8 @@ async def test_unsupported_load_balancing_is_rejected(api):
     ],
 )
 async def test_policies_that_sidecars_cannot_enforce_are_rejected(api, entry, text):
-    answer = await api.put("/v1/config", {"Name": "web", **entry})
-    assert (answer.status_code, text in answer.text) == (500, True), answer.text
+    response = await api.put("/v1/config", {"Name": "web", **entry})
+    assert (response.status_code, text in response.text) == (500, True), response.text
 
 
 @pytest.mark.parametrize(
@@ -280,24 +280,24 @@ async def test_policies_that_sidecars_cannot_enforce_are_rejected(api, entry, te
     ],
 )
 async def test_settings_that_sidecars_do_not_support_are_rejected(api, entry, text):
-    answer = await api.put("/v1/config", {"Name": "mesh" if entry["Kind"] == "mesh" else "web"} | entry)
-    assert (answer.status_code, text in answer.text) == (500, True), answer.text
+    response = await api.put("/v1/config", {"Name": "mesh" if entry["Kind"] == "mesh" else "web"} | entry)
+    assert (response.status_code, text in response.text) == (500, True), response.text
 
 
 async def test_requests_of_grpc_services_can_be_split(api):
     split = {"Kind": "service-splitter", "Name": "api", "Splits": [{"Weight": 1, "Service": "new"}, {"Weight": 99}]}
     for name in ("api", "new"):
         await api.put("/v1/config", {"Kind": "service-defaults", "Name": name, "Protocol": "grpc"})
-    answer = await api.put("/v1/config", split)
-    assert answer.status_code == 200, answer.text
+    response = await api.put("/v1/config", split)
+    assert response.status_code == 200, response.text
 
 
 async def test_fields_of_newer_clients_are_accepted_if_they_are_empty(api):
     entry = {"Kind": "service-defaults", "Name": "web", "Protocol": "http", "Later": None, "Newer": {"Enabled": False}}
     assert (await api.put("/v1/config", entry)).status_code == 200
     for given in ({"Newer": {"Enabled": True}}, {"Newer": {}}):
-        answer = await api.put("/v1/config", entry | given)
-        assert (answer.status_code, 'invalid config key "Newer"' in answer.text) == (400, True), answer.text
+        response = await api.put("/v1/config", entry | given)
+        assert (response.status_code, 'invalid config key "Newer"' in response.text) == (400, True), response.text
 
 
 async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_rejected(api):
@@ -306,8 +306,8 @@ async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_rejected(ap
     assert (await api.put("/v1/config", entry)).text == "true"
     assert (await api.get("/v1/config/service-traffic/web")).json()["Traffic"] == entry["Traffic"]
     rule["matches"][0]["paht"] = None
-    answer = await api.put("/v1/config", entry)
-    assert (answer.status_code, "unknown field 'paht'" in answer.text) == (500, True)
+    response = await api.put("/v1/config", entry)
+    assert (response.status_code, "unknown field 'paht'" in response.text) == (500, True)
 
 
 async def test_singleton_kinds_need_no_name(api):
@@ -377,27 +377,27 @@ async def test_a_certificate_is_accepted_only_with_its_own_key(api):
         ("", "failed to parse private key PEM"),
         (first, "failed to parse private key PEM"),
     ):
-        answer = await api.put("/v1/config", body | {"PrivateKey": wrong})
-        assert (answer.status_code, text in answer.text) == (500, True)
-        assert "PRIVATE" not in answer.text
+        response = await api.put("/v1/config", body | {"PrivateKey": wrong})
+        assert (response.status_code, text in response.text) == (500, True)
+        assert "PRIVATE" not in response.text
     assert (await api.put("/v1/config", body | {"PrivateKey": key})).text == "true"
 
 
 async def test_a_failure_among_concurrent_reads_gives_a_single_error_response(api):
     api.backend.failure = NoLeader("No cluster leader")
-    answer = await api.get("/v1/discovery-chain/web", index=7)
-    assert (answer.status_code, answer.text) == (500, "No cluster leader")
+    response = await api.get("/v1/discovery-chain/web", index=7)
+    assert (response.status_code, response.text) == (500, "No cluster leader")
 
 
 async def test_a_gateways_listener_and_its_services_must_share_a_protocol(api):
     listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "web"}, {"Name": "*"}]}
     gateway = {"Kind": "ingress-gateway", "Name": "front", "Listeners": [listener]}
-    answer = await api.put("/v1/config", gateway)
-    assert (answer.status_code, '"web" has protocol "tcp", which does not match' in answer.text) == (500, True)
+    response = await api.put("/v1/config", gateway)
+    assert (response.status_code, '"web" has protocol "tcp", which does not match' in response.text) == (500, True)
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
     assert (await api.put("/v1/config", gateway)).text == "true"
-    answer = await api.http.delete("/v1/config/service-defaults/web")
-    assert (answer.status_code, "does not match defined listener protocol" in answer.text) == (500, True)
+    response = await api.http.delete("/v1/config/service-defaults/web")
+    assert (response.status_code, "does not match defined listener protocol" in response.text) == (500, True)
     assert (await api.put("/v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "grpc"})).text == "true"
 
 

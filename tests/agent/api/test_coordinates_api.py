@@ -54,8 +54,8 @@ async def put(http, name, seconds):
 
 async def test_near_sorts_by_round_trip_time_and_nodes_without_coordinates_come_last(http):
     for name, seconds in (("a", 0.30), ("b", 0.12), ("c", 0.10)):
-        answer = await put(http, name, seconds)
-        assert (answer.status_code, answer.content) == (200, b"")
+        response = await put(http, name, seconds)
+        assert (response.status_code, response.content) == (200, b"")
     for path, node_of in (
         ("/v1/catalog/nodes", lambda row: row["Node"]),
         ("/v1/catalog/service/web", lambda row: row["Node"]),

@@ -42,19 +42,19 @@ async def agents(nursery):
 
 
 async def names(http, **params):
-    answer = await http.get("/v1/event/list", params=params)
-    assert answer.status_code == 200
-    return [event["Name"] for event in answer.json()]
+    response = await http.get("/v1/event/list", params=params)
+    assert response.status_code == 200
+    return [event["Name"] for event in response.json()]
 
 
 async def test_a_fired_event_reaches_every_agent_and_wakes_blocking_queries(agents):
     web, db = agents
     empty = await db.get("/v1/event/list")
     assert (empty.json(), empty.headers["X-Consul-Index"]) == ([], "1")
-    answers = []
+    responses = []
 
     async def block():
-        answers.append(await db.get("/v1/event/list", params={"index": "1", "name": "deploy"}))
+        responses.append(await db.get("/v1/event/list", params={"index": "1", "name": "deploy"}))
 
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
@@ -71,11 +71,11 @@ async def test_a_fired_event_reaches_every_agent_and_wakes_blocking_queries(agen
         "Version": 1,
         "LTime": 0,
     }
-    (received,) = answers[0].json()
+    (received,) = responses[0].json()
     assert received == event | {"LTime": received["LTime"]}
     assert received["LTime"] > 0
     high, low = event["ID"].replace("-", "")[:16], event["ID"].replace("-", "")[16:]
-    assert int(answers[0].headers["X-Consul-Index"]) == int(high, 16) ^ int(low, 16)
+    assert int(responses[0].headers["X-Consul-Index"]) == int(high, 16) ^ int(low, 16)
 
 
 async def test_filters_select_the_nodes_that_keep_an_event(agents):
@@ -108,9 +108,9 @@ async def test_filters_select_the_nodes_that_keep_an_event(agents):
     ],
 )
 async def test_an_invalid_event_is_rejected_with_its_reason(agents, path, body, status, text):
-    answer = await agents[0].put(path, content=body)
-    assert answer.status_code == status
-    assert text in answer.text
+    response = await agents[0].put(path, content=body)
+    assert response.status_code == status
+    assert text in response.text
     assert await names(agents[0]) == []
 
 

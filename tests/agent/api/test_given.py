@@ -1,6 +1,6 @@
 """Answers that are made once for all who ask until something changes."""
 
-from agent.api.common.family import ANSWER_BYTES, ASKED_MAX, KEPT_BYTES_MAX, KEPT_MIN, Given
+from agent.api.common.family import ASKED_MAX, KEPT_BYTES_MAX, KEPT_MIN, RESPONSE_OVERHEAD_BYTES, Given
 
 HEADERS = (("X-Consul-Index", "7"),)
 
@@ -19,17 +19,17 @@ class Shapes:
 
 def test_the_response_for_a_repeated_object_is_cached_with_its_headers():
     given, shape, value = Given(), Shapes(), ("a", "b")
-    answers = [given.response(value, HEADERS, shape) for _ in range(4)]
-    assert {answer.body for answer in answers} == {b'["a","b",""]'}
-    assert answers[1] is answers[2] is answers[3]
+    responses = [given.response(value, HEADERS, shape) for _ in range(4)]
+    assert {response.body for response in responses} == {b'["a","b",""]'}
+    assert responses[1] is responses[2] is responses[3]
     other = given.response(value, (("X-Consul-Index", "8"),), shape)
-    assert (other.body, other.headers) == (answers[0].body, (("X-Consul-Index", "8"),))
+    assert (other.body, other.headers) == (responses[0].body, (("X-Consul-Index", "8"),))
     assert shape.made == [value, value]
 
 
 def test_the_oldest_responses_are_evicted_above_the_size_limit():
-    given, shape = Given(), Shapes(4 * ANSWER_BYTES)
-    values = [(number,) for number in range(KEPT_BYTES_MAX // ANSWER_BYTES // 9 + 1)]
+    given, shape = Given(), Shapes(4 * RESPONSE_OVERHEAD_BYTES)
+    values = [(number,) for number in range(KEPT_BYTES_MAX // RESPONSE_OVERHEAD_BYTES // 9 + 1)]
     for value in values * 2:
         given.response(value, HEADERS, shape)
     shape.made.clear()
@@ -40,7 +40,7 @@ def test_the_oldest_responses_are_evicted_above_the_size_limit():
 
 
 def test_a_minimum_number_of_responses_is_cached_regardless_of_size():
-    given, shape = Given(), Shapes(60 * ANSWER_BYTES)
+    given, shape = Given(), Shapes(60 * RESPONSE_OVERHEAD_BYTES)
     values = [(number,) for number in range(KEPT_MIN)]
     for value in values * 3:
         given.response(value, HEADERS, shape)

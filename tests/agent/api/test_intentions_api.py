@@ -101,18 +101,18 @@ async def test_match_accepts_several_names(api):
 
 async def test_match_of_several_names_wakes_for_any_of_them(api):
     await put_rule(api, "x", "y", {"Action": "allow"})
-    answers = []
+    responses = []
 
     async def wait():
         target = "/v1/connect/intentions/match?by=destination&name=db&name=cache&index=10"
-        answers.append((await api.http.get(target)).json())
+        responses.append((await api.http.get(target)).json())
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait)
         while len(api.backend.registry) < 2:
             await trio.sleep(0.01)
         await put_rule(api, "web", "cache", {"Action": "deny"})
-    assert [rule["SourceName"] for rule in answers[0]["cache"]] == ["web"]
+    assert [rule["SourceName"] for rule in responses[0]["cache"]] == ["web"]
     assert len(api.backend.registry) == 0
 
 

@@ -64,8 +64,8 @@ async def change(http, method, key):
 
 async def test_keys_rotate_in_both_pools_and_survive_a_restart(http, tmp_path):
     for method, key in (("POST", NEW), ("PUT", NEW), ("DELETE", OLD)):
-        answer = await change(http, method, key)
-        assert (answer.status_code, answer.content) == (200, b"")
+        response = await change(http, method, key)
+        assert (response.status_code, response.content) == (200, b"")
     listed = (await http.get("/v1/operator/keyring")).json()
     assert listed == [
         {
@@ -84,10 +84,10 @@ async def test_keys_rotate_in_both_pools_and_survive_a_restart(http, tmp_path):
 
 
 async def test_a_members_rejection_is_reported_with_its_name(http):
-    answer = await change(http, "PUT", NEW)
-    assert answer.status_code == 500
-    assert "\n\t* dc1 (LAN) error: 2/2 nodes reported failure\n\t* a: " in answer.text
-    assert "install it first" in answer.text
+    response = await change(http, "PUT", NEW)
+    assert response.status_code == 500
+    assert "\n\t* dc1 (LAN) error: 2/2 nodes reported failure\n\t* a: " in response.text
+    assert "install it first" in response.text
     assert (await change(http, "DELETE", OLD)).status_code == 500
     (lan,) = (await http.get("/v1/operator/keyring?local-only=true&relay-factor=2")).json()
     assert lan["Keys"] == {text(OLD): 2}
@@ -99,9 +99,9 @@ async def test_listing_the_keys_of_an_unencrypted_pool_is_an_error(nursery):
     await nursery.start(wan.run)
     servers = Server(Pools("dc1", lan, wan))
     async with serving(KeyringApi(lambda _, call: servers.ask(call)).routes(), nursery) as client:
-        answer = await client.get("/v1/operator/keyring?local-only=true")
-    assert answer.status_code == 500
-    assert answer.text == (
+        response = await client.get("/v1/operator/keyring?local-only=true")
+    assert response.status_code == 500
+    assert response.text == (
         "2 errors occurred:\n\t* dc1 (LAN) error: 1/1 nodes reported failure\n"
         "\t* a: Keyring is empty (encryption not enabled)\n\n"
     )
@@ -109,10 +109,10 @@ async def test_listing_the_keys_of_an_unencrypted_pool_is_an_error(nursery):
 
 async def test_a_keyring_file_that_cannot_be_written_is_an_error_to_the_caller(http, tmp_path):
     (tmp_path / "serf").write_text("no folder")
-    answer = await change(http, "POST", NEW)
-    assert answer.status_code == 500
-    assert "\n\t* dc1 (LAN) error: 1/2 nodes reported failure\n\t* b: " in answer.text
-    assert "local.keyring cannot be written" in answer.text
+    response = await change(http, "POST", NEW)
+    assert response.status_code == 500
+    assert "\n\t* dc1 (LAN) error: 1/2 nodes reported failure\n\t* b: " in response.text
+    assert "local.keyring cannot be written" in response.text
 
 
 @pytest.mark.parametrize(
@@ -125,9 +125,9 @@ async def test_a_keyring_file_that_cannot_be_written_is_an_error_to_the_caller(h
     ],
 )
 async def test_malformed_requests_are_rejected(http, query, body, status, reason):
-    answer = await http.post(f"/v1/operator/keyring{query}", json=body)
-    assert answer.status_code == status
-    assert reason in answer.text
+    response = await http.post(f"/v1/operator/keyring{query}", json=body)
+    assert response.status_code == status
+    assert reason in response.text
 
 
 @pytest.mark.parametrize("content", ["{", '["short"]', '["c2hvcnQ="]', "[1]"])

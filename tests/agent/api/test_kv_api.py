@@ -103,8 +103,8 @@ async def test_recursive_delete_stays_inside_its_prefix(api):
     ],
 )
 async def test_invalid_requests_are_rejected(api, raw_request, method, target, status, text):
-    answer = await raw_request(method, target)
-    assert (answer.status, answer.body.decode()[: len(text)]) == (status, text)
+    response = await raw_request(method, target)
+    assert (response.status, response.body.decode()[: len(text)]) == (status, text)
     assert api.backend.commands == []
 
 

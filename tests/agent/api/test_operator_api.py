@@ -80,12 +80,12 @@ async def test_leadership_is_transferred_to_the_named_server() -> None:
         chosen = cluster.followers()[1]
         async with api_of(cluster.followers()[0]) as http:
             await healthy(http)
-            answer = await http.post("/v1/operator/raft/transfer-leader", params={"id": chosen.cluster.node_id})
-            assert (answer.status_code, answer.json()) == (200, {"Success": True})
+            response = await http.post("/v1/operator/raft/transfer-leader", params={"id": chosen.cluster.node_id})
+            assert (response.status_code, response.json()) == (200, {"Success": True})
             await until(lambda: cluster.leader() is chosen)
-            answer = await http.post("/v1/operator/raft/transfer-leader", params={"id": "nobody"})
-            assert answer.status_code == 500
-            assert "nobody" in answer.text
+            response = await http.post("/v1/operator/raft/transfer-leader", params={"id": "nobody"})
+            assert response.status_code == 500
+            assert "nobody" in response.text
 
 
 async def test_a_dead_server_is_removed_by_address_or_id() -> None:
@@ -96,11 +96,11 @@ async def test_a_dead_server_is_removed_by_address_or_id() -> None:
         await until(lambda: not cluster.leader().cluster.voters.all_healthy())
         async with api_of(asked) as http:
             path = "/v1/operator/raft/peer"
-            answer = await http.delete(path, params={"address": address(dead)})
-            assert (answer.status_code, answer.content) == (200, b"")
+            response = await http.delete(path, params={"address": address(dead)})
+            assert (response.status_code, response.content) == (200, b"")
             assert dead.cluster.node_id not in cluster.leader().cluster.raft.status.voters
-            answer = await http.delete(path, params={"id": dead.cluster.node_id})
-            assert (answer.status_code, answer.text) == (
+            response = await http.delete(path, params={"id": dead.cluster.node_id})
+            assert (response.status_code, response.text) == (
                 500,
                 f'id "{dead.cluster.node_id}" was not found in the Raft configuration',
             )

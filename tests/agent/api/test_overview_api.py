@@ -21,8 +21,8 @@ def down(service: str) -> dict[str, object]:
 
 
 async def services(api, **params):
-    answer = await api.get("/v1/mesh/overview", **params)
-    return {row["Name"]: row for row in answer.json()["Services"]}, answer.headers["x-consul-index"]
+    response = await api.get("/v1/mesh/overview", **params)
+    return {row["Name"]: row for row in response.json()["Services"]}, response.headers["x-consul-index"]
 
 
 async def test_a_failing_service_shows_the_reason(api):

@@ -13,9 +13,9 @@ async def instances(api):
 
 
 async def create(api, **body: object) -> str:
-    answer = await api.http.post("/v1/query", json=body)
-    assert answer.status_code == 200, answer.text
-    return str(answer.json()["ID"])
+    response = await api.http.post("/v1/query", json=body)
+    assert response.status_code == 200, response.text
+    return str(response.json()["ID"])
 
 
 async def test_a_query_is_stored_updated_and_deleted(api):
@@ -56,9 +56,9 @@ async def test_a_query_is_stored_updated_and_deleted(api):
 
 async def test_a_query_finds_instances(api, instances):
     await create(api, Name="find", Service={"Service": "web", "Tags": ["!v3"]}, DNS={"TTL": "10s"})
-    answer = (await api.get("/v1/query/find/execute", near="n2")).json()
-    assert [row["Node"]["Node"] for row in answer.pop("Nodes")] == ["n2", "n1"]
-    assert answer == {
+    response = (await api.get("/v1/query/find/execute", near="n2")).json()
+    assert [row["Node"]["Node"] for row in response.pop("Nodes")] == ["n2", "n1"]
+    assert response == {
         "Service": "web",
         "DNS": {"TTL": "10s"},
         "Datacenter": "dc1",
@@ -99,5 +99,5 @@ async def test_a_template_is_explained(api):
     ],
 )
 async def test_errors_have_consuls_texts(api, method, path, body, status, text):
-    answer = await api.http.request(method, path, json=body)
-    assert (answer.status_code, answer.text[: len(text)]) == (status, text)
+    response = await api.http.request(method, path, json=body)
+    assert (response.status_code, response.text[: len(text)]) == (status, text)

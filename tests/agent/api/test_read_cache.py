@@ -53,17 +53,17 @@ async def test_the_second_response_comes_from_the_cache_and_follows_the_state(au
 
 async def test_an_index_waits_for_a_newer_result_or_the_timeout(autojump_clock, backend, cache):
     index = int(dict((await ask(backend, cache)).headers)["X-Consul-Index"])
-    answers: list[bytes] = []
+    responses: list[bytes] = []
 
     async def wait() -> None:
-        answers.append((await ask(backend, cache, f"cached&index={index}&wait=50s")).body)
+        responses.append((await ask(backend, cache, f"cached&index={index}&wait=50s")).body)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait)
         await trio.sleep(10)
-        assert answers == []
+        assert responses == []
         await register(backend, "n1")
-    assert b'"n1"' in answers[0]
+    assert b'"n1"' in responses[0]
     began = trio.current_time()
     await ask(backend, cache, "cached&index=1000&wait=16s")
     assert 16 <= trio.current_time() - began <= 17

@@ -14,9 +14,9 @@ async def host(api):
 
 
 async def create(api, **body: object) -> str:
-    answer = await api.put("/v1/session/create", body or b"")
-    assert answer.status_code == 200, answer.text
-    return str(answer.json()["ID"])
+    response = await api.put("/v1/session/create", body or b"")
+    assert response.status_code == 200, response.text
+    return str(response.json()["ID"])
 
 
 async def test_a_session_is_created_and_read(api, host):
@@ -81,8 +81,8 @@ async def test_checks_are_accepted_in_the_old_and_the_new_form(api, host, body, 
     ],
 )
 async def test_invalid_sessions_are_rejected(api, host, body, status, text):
-    answer = await api.put("/v1/session/create", body)
-    assert (answer.status_code, answer.text) == (status, text)
+    response = await api.put("/v1/session/create", body)
+    assert (response.status_code, response.text) == (status, text)
 
 
 async def test_names_and_ids_must_be_given(api):
@@ -92,8 +92,8 @@ async def test_names_and_ids_must_be_given(api):
         ("GET", "/v1/session/info/", "Missing session"),
         ("GET", "/v1/session/node/", "Missing node name"),
     ):
-        answer = await api.http.request(method, path)
-        assert (answer.status_code, answer.text) == (400, text)
+        response = await api.http.request(method, path)
+        assert (response.status_code, response.text) == (400, text)
     missing = await api.put("/v1/session/renew/nobody")
     assert (missing.status_code, missing.text) == (404, "Session id 'nobody' not found")
 
@@ -113,18 +113,18 @@ async def test_a_lock_is_acquired_held_and_released(api, host):
         ({"acquire": ""}, "missing session"),
         ({"release": ""}, "missing session"),
     ):
-        answer = await api.put("/v1/kv/k", b"", **params)
-        assert (answer.status_code, answer.text) == (500, f"raft apply failed: {text}")
+        response = await api.put("/v1/kv/k", b"", **params)
+        assert (response.status_code, response.text) == (500, f"raft apply failed: {text}")
 
 
 async def test_a_lock_waiter_wakes_when_the_holders_session_ends(api, host):
     made = await create(api, LockDelay="0s", Behavior="delete")
     await api.put("/v1/kv/k", b"", acquire=made)
     index = int((await api.get("/v1/kv/k")).headers["X-Consul-Index"])
-    answers = []
+    responses = []
 
     async def wait() -> None:
-        answers.append(await api.get("/v1/kv/k", index=index, wait="30s"))
+        responses.append(await api.get("/v1/kv/k", index=index, wait="30s"))
 
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
@@ -132,7 +132,7 @@ async def test_a_lock_waiter_wakes_when_the_holders_session_ends(api, host):
             while not len(api.backend.registry):
                 await trio.sleep(0.001)
             await api.put("/v1/catalog/deregister", {"Node": "host"})
-    assert answers[0].status_code == 404
+    assert responses[0].status_code == 404
 
 
 async def test_locked_keys_are_listed_with_their_sessions(api, host):

@@ -84,9 +84,9 @@ async def test_a_damaged_archive_is_rejected_before_anything_changes() -> None:
             data = (await http.get(PATH)).content
             await agent.write(KvSet("kept", b"x"))
             for damaged in (data[:-20], data[:40] + bytes((data[40] ^ 1,)) + data[41:], b""):
-                answer = await http.put(PATH, content=damaged)
-                assert answer.status_code == 400
-                assert "nothing was changed" in answer.text
+                response = await http.put(PATH, content=damaged)
+                assert response.status_code == 400
+                assert "nothing was changed" in response.text
             assert await value(agent, "kept") == b"x"
 
 

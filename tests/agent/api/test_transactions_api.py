@@ -59,10 +59,10 @@ async def test_rows_can_be_sent_back_as_they_were_read(api):
 
 async def test_a_read_only_transaction_writes_no_log_entry(api):
     await api.put("/v1/kv/a/b", b"v")
-    answer = await api.put("/v1/txn", [{"KV": {"Verb": "get-tree", "Key": "a"}}], stale="")
-    assert [row["KV"]["Value"] for row in answer.json()["Results"]] == ["dg=="]
-    assert answer.headers["X-Consul-Effective-Consistency"] == "stale"
-    assert "X-Consul-Index" not in answer.headers
+    response = await api.put("/v1/txn", [{"KV": {"Verb": "get-tree", "Key": "a"}}], stale="")
+    assert [row["KV"]["Value"] for row in response.json()["Results"]] == ["dg=="]
+    assert response.headers["X-Consul-Effective-Consistency"] == "stale"
+    assert "X-Consul-Index" not in response.headers
     assert not any(isinstance(command, Transaction) for command in api.backend.commands)
     assert (await api.put("/v1/txn", [{"KV": {"Verb": "get", "Key": "none"}}])).status_code == 409
 
@@ -84,8 +84,8 @@ async def test_a_read_only_transaction_writes_no_log_entry(api):
     ],
 )
 async def test_invalid_bodies_are_rejected(api, body, status, text):
-    answer = await api.put("/v1/txn", body)
-    assert (answer.status_code, answer.text[: len(text)]) == (status, text)
+    response = await api.put("/v1/txn", body)
+    assert (response.status_code, response.text[: len(text)]) == (status, text)
     assert api.backend.commands == []
 
 
@@ -98,9 +98,9 @@ async def test_a_large_value_is_written_whole(api):
 
 async def test_reads_do_not_wait_for_an_index(api):
     read = [{"KV": {"Verb": "get-or-empty", "Key": "k"}}]
-    answer = await api.put("/v1/txn", read, index=10**6, wait="10m")
-    assert answer.json()["Results"][0]["KV"]["Key"] == "k"
-    assert "x-consul-index" not in answer.headers
+    response = await api.put("/v1/txn", read, index=10**6, wait="10m")
+    assert response.json()["Results"][0]["KV"]["Key"] == "k"
+    assert "x-consul-index" not in response.headers
 
 
 def reads(verb, *keys):

@@ -184,15 +184,15 @@ async def test_a_discovery_chain_is_the_graph_of_its_entries(shop):
     ],
 )
 async def test_a_disabled_feature_is_reported_as_disabled(api, method, path, status, text):
-    answer = await api.http.request(method, path)
-    assert answer.status_code == status
-    assert answer.text.startswith(text)
+    response = await api.http.request(method, path)
+    assert response.status_code == status
+    assert response.text.startswith(text)
 
 
 async def test_a_blocking_response_of_several_reads_fails_like_any_other(shop):
     shop.backend.failure = NoLeader("No cluster leader")
-    answer = await shop.get("/v1/catalog/gateway-services/front", index=5)
-    assert (answer.status_code, answer.text) == (500, "No cluster leader")
+    response = await shop.get("/v1/catalog/gateway-services/front", index=5)
+    assert (response.status_code, response.text) == (500, "No cluster leader")
 
 
 async def test_a_manual_virtual_ip_belongs_to_one_service(shop):

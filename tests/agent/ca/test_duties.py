@@ -13,7 +13,7 @@ from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, OutcomeUnknown
 from mesh.model.agent_tls import AgentTls
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig
 from mesh.model.command import COMMAND_CODEC, AgentTlsSet, Rejected
-from mesh.model.query import GetCaConfig, GetCaRoots, answer_codec
+from mesh.model.query import GetCaConfig, GetCaRoots, result_codec
 from mesh.names import agent_spiffe_id, server_spiffe_id, service_spiffe_id
 from mesh.proxy.sync_status import NodeProxies, ProxySync
 from mesh.state import queries
@@ -298,9 +298,9 @@ async def test_no_read_returns_the_private_key():
     await server.authority.ensure_root()
     key = server.fsm.store.signing_root().private_key_pem
     secret = key.splitlines()[1].encode()
-    answer = answer_codec(GetCaRoots()).encode(server.roots())
-    assert secret not in answer
-    assert b"PRIVATE" not in answer
+    response = result_codec(GetCaRoots()).encode(server.roots())
+    assert secret not in response
+    assert b"PRIVATE" not in response
     assert secret.decode() not in repr(COMMAND_CODEC.decode(server.log[0]))
     assert secret.decode() not in repr(server.fsm.store.signing_root())
 

@@ -181,10 +181,10 @@ def test_a_host_without_an_agent_gets_local_checks(tmp_path) -> None:
     assert "mesh agent" in last["Mend"]
     assert (last["Fix"], last["Result"]) == (last["Mend"], "failure")
     done = CliRunner().invoke(check, ["-host", f"-data-dir={tmp_path}/not/there/yet", "-format=json"])
-    answer = json.loads(done.output)
-    assert {one["Name"] for one in answer["Findings"]} == {"clock", "files", "disk", "ports"}
-    assert all((one["Level"] == "well") == (one["Result"] == "ok") for one in answer["Findings"])
-    assert done.exit_code == answer["Status"] == any(one["Level"] == "failure" for one in answer["Findings"])
+    response = json.loads(done.output)
+    assert {one["Name"] for one in response["Findings"]} == {"clock", "files", "disk", "ports"}
+    assert all((one["Level"] == "well") == (one["Result"] == "ok") for one in response["Findings"])
+    assert done.exit_code == response["Status"] == any(one["Level"] == "failure" for one in response["Findings"])
 
 
 def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_back():

@@ -80,22 +80,22 @@ def _agent(answers: dict[str, bytes], headers: dict[str, str]) -> Iterator[str]:
 def test_an_empty_result_hints_that_a_token_might_show_more(
     mode: str, token: str, *, is_cut: bool, is_told: bool
 ) -> None:
-    answers = {"/v1/catalog/datacenters": b"[]", "/v1/acl/mode": b'{"Mode": "%s"}' % mode.encode()}
-    with _agent(answers, {"X-Consul-Results-Filtered-By-ACLs": "true"} if is_cut else {}) as address:
+    responses = {"/v1/catalog/datacenters": b"[]", "/v1/acl/mode": b'{"Mode": "%s"}' % mode.encode()}
+    with _agent(responses, {"X-Consul-Results-Filtered-By-ACLs": "true"} if is_cut else {}) as address:
         result = CliRunner().invoke(cli, ["catalog", "datacenters", f"-http-addr={address}", f"-token={token}"])
     assert result.exit_code == 0
     assert ("results may be filtered by ACLs" in result.stderr) == is_told
 
 
 def test_check_makes_no_call_that_needs_a_leader_when_there_is_none() -> None:
-    answers = {
+    responses = {
         "/v1/agent/self": b'{"DebugConfig": {}, "Stats": {}}',
         "/v1/agent/host": b'{"Memory": null, "Disk": null}',
         "/v1/agent/services": b"{}",
         "/v1/agent/members": b"[]",
         "/v1/status/leader": b'""',
     }
-    with _agent(answers, {}) as address:
+    with _agent(responses, {}) as address:
         result = CliRunner().invoke(cli, ["check", f"-http-addr={address}"])
     assert result.exit_code == 1
     assert "failure: cluster: leader: no leader" in result.stdout

@@ -29,10 +29,10 @@ async def watch_until(agent, nodes):
     index = 0
     with trio.fail_after(DEADLINE_S):
         while True:
-            answer = await agent.backend.read(API, StandingRead(index, for_sidecars=True))
-            if [row.node.node for row in answer.value] == nodes:
-                return answer.value
-            index = answer.meta.index
+            result = await agent.backend.read(API, StandingRead(index, for_sidecars=True))
+            if [row.node.node for row in result.value] == nodes:
+                return result.value
+            index = result.meta.index
 
 
 async def test_a_watched_service_is_imported_and_outlives_its_datacenter():

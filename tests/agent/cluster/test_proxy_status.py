@@ -142,7 +142,7 @@ async def test_an_earlier_release_makes_no_agent_stale(older):
             gossip.set_tags({**gossip.local_member().tags, VERSION_TAG: "0.2.0"})
             await until(lambda: any(one.tags[VERSION_TAG] == "0.2.0" for one in server.cluster.gossip.members()))
         else:  # it ignores the field that asks for its streams
-            diagnostics: Diagnostics = server.backend._answerers[DiagnosticsCall].by.__self__
+            diagnostics: Diagnostics = server.backend._handlers[DiagnosticsCall].by.__self__
             server.backend.answer(DiagnosticsCall, lambda call: diagnostics.answer(replace(call, with_streams=False)))
         await pass_a_minute(server)
         found = await listed(server.backend, {"api-proxy": "unknown"})

@@ -70,12 +70,12 @@ class RecordingApplication:
             self.faults.append((str(error), head))
             return False
         self.requests.append(request)
-        answer, close = self.answers.get(request.target, (None, False))
-        if answer is None:
+        response, close = self.answers.get(request.target, (None, False))
+        if response is None:
             seen = b"%b %b" % (request.method, request.target)
             length = b"Content-Length: %d\r\n" % len(seen)
-            answer = b"HTTP/1.1 200 OK\r\n" + length + b"\r\n" + (b"" if request.method == b"HEAD" else seen)
-        peer.send(answer)
+            response = b"HTTP/1.1 200 OK\r\n" + length + b"\r\n" + (b"" if request.method == b"HEAD" else seen)
+        peer.send(response)
         return not close
 
 

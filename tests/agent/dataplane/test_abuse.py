@@ -143,9 +143,9 @@ async def test_pipelined_requests_run_in_order_and_all_get_responses(autojump_cl
         accepted = [h for h in world.reactor._handlers.values() if isinstance(h, HttpAccepted)]
         assert max(len(h.session._backlog) for h in accepted) <= 2 * READ_BYTES // len(GET)
         await app.send_all(OK)
-        answer = b""
-        while not answer.endswith(b"ok"):
-            answer += await client.receive_some()
+        response = b""
+        while not response.endswith(b"ok"):
+            response += await client.receive_some()
     client.socket.close()
     await at_rest(world)
 

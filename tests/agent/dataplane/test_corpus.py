@@ -52,11 +52,11 @@ class World:
 
     def check(self, expected):
         """The application has seen these (method, target, body) and no more, and the witness gets its own answer."""
-        request, answer = self.canary()
+        request, response = self.canary()
         self._witness.send(request)
-        assert self._witness.read_message()[1] == answer
+        assert self._witness.read_message()[1] == response
         seen = [request.seen for request in self.application.requests]
-        assert seen == [*expected, (b"GET", answer.removeprefix(b"GET "), b"")]
+        assert seen == [*expected, (b"GET", response.removeprefix(b"GET "), b"")]
         assert self.application.faults == []
         assert self.pair.worker.counter("mesh_worker_handler_faults") == 0
 
@@ -100,9 +100,9 @@ def test_invalid_corpus_requests_are_rejected(world, row, listener):
         while client._fill():
             pass
     client.close()
-    answers = re.findall(rb"HTTP/1\.1 ([0-9]{3}) ", client.buffer)
-    assert len(answers) == 1, client.buffer
-    assert int(answers[0]) in statuses, client.buffer
+    responses = re.findall(rb"HTTP/1\.1 ([0-9]{3}) ", client.buffer)
+    assert len(responses) == 1, client.buffer
+    assert int(responses[0]) in statuses, client.buffer
     assert b"\r\nconnection: close\r\n" in client.buffer
     world.check([])
 
@@ -112,7 +112,7 @@ def test_invalid_corpus_requests_are_rejected(world, row, listener):
 def test_valid_corpus_requests_are_accepted(world, row, listener):
     _, _, data, expected = row
     client = world.client(listener)
-    canary, answer = world.canary()
+    canary, response = world.canary()
     client.send(data + canary)
     if (listener, row[:2]) == ("gateway", (41, "95")):  # with the gateway's own headers, it exceeds the sidecar's limit
         assert client.read_message()[0].startswith(b"HTTP/1.1 431 ")
@@ -120,14 +120,14 @@ def test_valid_corpus_requests_are_accepted(world, row, listener):
     for method, target, _ in expected:
         head, body = client.read_message()
         assert (head[:13], body) == (b"HTTP/1.1 200 ", b"%b %b" % (method, target))
-    assert client.read_message()[1] == answer
+    assert client.read_message()[1] == response
     client.close()
     for request in world.application.requests:
         names = {name for name, _ in (*request.headers, *request.trailers)}
         assert not names & {b"upgrade", b"http2-settings", b"connection", b"x-private", b"authorization", b"cookie"}
         assert request.header(b"host") in (b"api", b"other", b"other:80")
         assert not request.trailers
-    world.check([*expected, (b"GET", answer.removeprefix(b"GET "), b"")])
+    world.check([*expected, (b"GET", response.removeprefix(b"GET "), b"")])
 
 
 @pytest.mark.parametrize("listener", ["outbound", "gateway"])
@@ -165,12 +165,12 @@ def test_corpus_responses_are_relayed_or_rejected(world, row, listener):
             assert status == verdict
         else:
             assert (status, body) == verdict
-    canary, answer = world.canary()
+    canary, response = world.canary()
     client.send(canary)
-    assert client.read_message()[1] == answer  # nothing that the application said in addition
+    assert client.read_message()[1] == response  # nothing that the application said in addition
     client.close()
     seen = [request.seen for request in world.application.requests]
-    world.check([(method, b"/bad", b"")] * (len(seen) - 1) + [(b"GET", answer.removeprefix(b"GET "), b"")])
+    world.check([(method, b"/bad", b"")] * (len(seen) - 1) + [(b"GET", response.removeprefix(b"GET "), b"")])
     assert len(seen) == 2
 
 
@@ -201,12 +201,12 @@ def test_an_expectation_gets_one_100_and_its_response(world, client):
 
 
 def test_a_client_that_does_not_wait_for_100_is_served(world, client):
-    canary, answer = world.canary()
+    canary, response = world.canary()
     client.send(post(b"Expect: 100-continue", b"Content-Length: 3", body=b"abc" + canary))
     assert client.read_head().startswith((b"HTTP/1.1 100 Continue\r\n\r\n", b"HTTP/1.1 200 OK\r\n"))
-    while not client.buffer.endswith(answer):
+    while not client.buffer.endswith(response):
         assert client._fill()
-    world.check([(b"POST", b"/p", b"abc"), (b"GET", answer.removeprefix(b"GET "), b"")])
+    world.check([(b"POST", b"/p", b"abc"), (b"GET", response.removeprefix(b"GET "), b"")])
 
 
 def test_bytes_after_a_rejected_websocket_upgrade_are_never_a_request(world, client):
@@ -277,8 +277,8 @@ def test_bytes_on_an_idle_connection_are_never_used_as_a_response(world, client)
 
 
 def test_trailers_pass_both_ways_with_or_without_te(world, client):
-    answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\nGrpc-Status: 0\r\nVia: 1\r\n\r\n"
-    world.application.answers[b"/c"] = (answer, False)
+    response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\nGrpc-Status: 0\r\nVia: 1\r\n\r\n"
+    world.application.answers[b"/c"] = (response, False)
     try:
         expected = b"grpc-status: 0\r\nvia: 1\r\n"
         for te in (b"", b"TE: trailers\r\n"):
@@ -294,8 +294,8 @@ def test_trailers_pass_both_ways_with_or_without_te(world, client):
 
 
 def test_an_http_1_0_response_ends_with_a_close(world, client):
-    answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
-    world.application.answers[b"/old"] = (answer, False)
+    response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
+    world.application.answers[b"/old"] = (response, False)
     client.send(get(b"/old", version=b"HTTP/1.0", host=b"Host: api") + HIDDEN)
     while client._fill():
         pass

@@ -60,8 +60,8 @@ def test_an_http_service_accepts_grpc_calls(pair):
     hops = pair.hops()
     App(hops.listener, served)
     client = client_of(hops)
-    answer = client.answer(client.call())
-    assert (answer.status, answer.body, answer.trailers) == (200, b"\0\0\0\0\1x", {b"grpc-status": b"0"})
+    response = client.answer(client.call())
+    assert (response.status, response.body, response.trailers) == (200, b"\0\0\0\0\1x", {b"grpc-status": b"0"})
 
 
 @pytest.mark.parametrize("old", ["caller", "callee"])
@@ -72,8 +72,8 @@ def test_sidecars_that_relay_grpc_as_tcp_interoperate(pair, old):
     App(hops.listener, served)
     client = client_of(hops)
     for _ in range(3):
-        answer = client.answer(client.call())
-        assert (answer.status, answer.body, answer.grpc_status) == (200, b"\0\0\0\0\1x", b"0")
+        response = client.answer(client.call())
+        assert (response.status, response.body, response.grpc_status) == (200, b"\0\0\0\0\1x", b"0")
 
 
 def test_each_call_goes_to_the_next_instance(pair):
@@ -121,8 +121,8 @@ def test_trailers_reach_the_caller_and_the_application(pair):
     hops = pair.hops(**SPOKEN)
     App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], [(b"grpc-status", b"5"), (b"grpc-message", b"gone")]))
     client = client_of(hops)
-    answer = client.answer(client.call())
-    assert answer.trailers == {b"grpc-status": b"5", b"grpc-message": b"gone"}
+    response = client.answer(client.call())
+    assert response.trailers == {b"grpc-status": b"5", b"grpc-message": b"gone"}
 
 
 def test_a_call_is_not_retried_after_its_response_has_begun(pair):
@@ -130,8 +130,8 @@ def test_a_call_is_not_retried_after_its_response_has_begun(pair):
     hops = pair.hops(target={"http2": "always", "retry": policy}, local_http2=True)
     app = App(hops.listener, lambda request: ([*OK, GRPC], [b"m"], [(b"grpc-status", b"14")]))
     client = client_of(hops)
-    answer = client.answer(client.call())
-    assert (answer.body, answer.grpc_status, len(app.requests)) == (b"m", b"14", 1)
+    response = client.answer(client.call())
+    assert (response.body, response.grpc_status, len(app.requests)) == (b"m", b"14", 1)
 
 
 def test_a_calls_deadline_is_enforced_and_forwarded(pair):
@@ -143,8 +143,8 @@ def test_a_calls_deadline_is_enforced_and_forwarded(pair):
         client.events()
     assert 0 < read_timeout_s(app.requests[0][b"grpc-timeout"]) <= 30
     began = time.monotonic()
-    answer = client.answer(client.call(b"/a/b", (b"grpc-timeout", b"300m")))
-    assert answer.grpc_status == b"4"
+    response = client.answer(client.call(b"/a/b", (b"grpc-timeout", b"300m")))
+    assert response.grpc_status == b"4"
     assert time.monotonic() - began > 0.25
     assert all(0 < read_timeout_s(request[b"grpc-timeout"]) <= 0.3 for request in app.requests[1:])
 
@@ -156,17 +156,17 @@ def test_a_calls_deadline_is_enforced_and_forwarded(pair):
 def test_local_replies_use_grpc_statuses(pair, arguments, status):
     hops = pair.hops(**{**SPOKEN, **arguments})
     client = client_of(hops)
-    answer = client.answer(client.call())
-    assert (answer.status, answer.grpc_status) == (200, status)
-    assert answer.headers[b"grpc-message"]
+    response = client.answer(client.call())
+    assert (response.status, response.grpc_status) == (200, status)
+    assert response.headers[b"grpc-message"]
 
 
 def test_large_metadata_is_rejected_with_a_message(pair):
     hops = pair.hops(**SPOKEN)
     client = client_of(hops)
-    answer = client.answer(client.call(b"/a/b", (b"x-large", b"v" * 100_000)))
-    assert answer.grpc_status == b"8"
-    assert b"61440 bytes" in answer.headers[b"grpc-message"]
+    response = client.answer(client.call(b"/a/b", (b"x-large", b"v" * 100_000)))
+    assert response.grpc_status == b"8"
+    assert b"61440 bytes" in response.headers[b"grpc-message"]
     plain = client.answer(client.ask(b"/", (b"x-large", b"v" * 100_000)))
     assert plain.status == 431
 
@@ -175,12 +175,12 @@ def test_an_http1_application_registered_as_http2_is_reported(pair):
     hops = pair.hops(**SPOKEN)
     hops.serve()
     client = client_of(hops)
-    answer = client.answer(client.ask())
-    assert answer.status == 502
-    assert b"HTTP/1.1" in answer.body
-    answer = client.answer(client.call())
-    assert answer.grpc_status == b"14"
-    assert b"gRPC needs HTTP/2" in answer.headers[b"grpc-message"]
+    response = client.answer(client.ask())
+    assert response.status == 502
+    assert b"HTTP/1.1" in response.body
+    response = client.answer(client.call())
+    assert response.grpc_status == b"14"
+    assert b"gRPC needs HTTP/2" in response.headers[b"grpc-message"]
 
 
 def test_an_http2_application_registered_as_http_is_reported(pair):

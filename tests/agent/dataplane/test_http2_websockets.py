@@ -48,14 +48,14 @@ def test_a_websocket_works_beside_other_requests(pair):
     assert head.startswith(b"GET /chat HTTP/1.1\r\n")
     assert b"\r\nsec-websocket-protocol: chat\r\n" in head
     assert app.read(5) == b"early"
-    answer = client.answers[chat]
-    until(client, lambda: answer.status)
-    assert (answer.status, answer.headers[b"sec-websocket-protocol"]) == (200, b"chat")
-    assert b"sec-websocket-accept" not in answer.headers
+    response = client.answers[chat]
+    until(client, lambda: response.status)
+    assert (response.status, response.headers[b"sec-websocket-protocol"]) == (200, b"chat")
+    assert b"sec-websocket-accept" not in response.headers
     hops.serve()
     assert client.answer(client.ask()).body == b"ok"
     app.send(b"x" * 300_000)
-    until(client, lambda: len(answer.body) == 300_000)
+    until(client, lambda: len(response.body) == 300_000)
     client.send_body(chat, b"bye", end=True)
     assert app.read(3) == b"bye"
     assert app.sock.recv(1) == b""

@@ -29,12 +29,12 @@ class Resolver(trio.abc.HostnameResolver):
     async def getaddrinfo(self, host, port, family=0, type=0, proto=0, flags=0):
         name = host.decode() if isinstance(host, bytes) else host
         self.asked.append(name)
-        answer = self.table.get(name, "")
-        if answer is None:
+        response = self.table.get(name, "")
+        if response is None:
             await trio.sleep_forever()
-        if not answer:
+        if not response:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (answer, 0))]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (response, 0))]
 
     async def getnameinfo(self, sockaddr, flags):
         raise NotImplementedError
@@ -124,8 +124,8 @@ async def test_requested_names_are_looked_up_once_and_refreshed_in_the_backgroun
     await trio.sleep(TIMEOUT_S + 1)
     assert (len(ended), resolver.asked.count("api.test")) == (4, 1)
     assert [names.address_of(name) for name in ("api.test", "stuck.test", "gone.test")] == ["10.0.0.1", "", None]
-    for answer in ("10.0.0.2", ""):  # a failed lookup keeps the last address
-        resolver.table["api.test"] = answer
+    for response in ("10.0.0.2", ""):  # a failed lookup keeps the last address
+        resolver.table["api.test"] = response
         await trio.sleep(FRESH_S)
         assert names.address_of("api.test")
         await trio.sleep(1)

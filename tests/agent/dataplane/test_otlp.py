@@ -28,13 +28,13 @@ TIMEOUT_S = 10.0
 @pytest.fixture
 def collector():
     """Answers with what is in `answers` (status, headers, body), then with 200; `asked` counts."""
-    answers, asked = [], []
+    responses, asked = [], []
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
             sent = self.rfile.read(int(self.headers["Content-Length"]))
             asked.append(("gzip", gzip.decompress(sent)) if self.headers["Content-Encoding"] == "gzip" else sent)
-            status, more, body = answers.pop(0) if answers else (200, {}, b"")
+            status, more, body = responses.pop(0) if responses else (200, {}, b"")
             self.send_response(status)
             for name, value in {**more, "Content-Length": str(len(body))}.items():
                 self.send_header(name, value)
@@ -46,7 +46,7 @@ def collector():
 
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    yield server, answers, asked
+    yield server, responses, asked
     server.shutdown()
     server.server_close()
 
@@ -56,8 +56,8 @@ def logs_to(server, scheme="http"):
 
 
 def test_a_collectors_retry_after_is_honoured(collector, monkeypatch):
-    server, answers, asked = collector
-    answers += [(429, {"Retry-After": "7"}, b""), (503, {}, b"")]
+    server, responses, asked = collector
+    responses += [(429, {"Retry-After": "7"}, b""), (503, {}, b"")]
     sender, waits = logs_to(server), []
     monkeypatch.setattr(sender._ending, "wait", lambda seconds: waits.append(seconds))
     sender.put([b"line"])
@@ -77,11 +77,11 @@ def test_retry_after_is_seconds_or_a_date():
 
 
 def test_a_partially_rejected_batch_is_dropped_and_reported(collector):
-    server, answers, asked = collector
+    server, responses, asked = collector
     partly = ExportLogsServiceResponse()
     partly.partial_success.rejected_log_records = 2
     partly.partial_success.error_message = "too old"
-    answers += [(200, {}, partly.SerializeToString()), (400, {}, b"no such tenant")]
+    responses += [(200, {}, partly.SerializeToString()), (400, {}, b"no such tenant")]
     sender = logs_to(server)
     sender.put([b"1", b"2", b"3"])
     deadline = time.monotonic() + TIMEOUT_S
@@ -137,9 +137,9 @@ def export(server, line, scheme="http"):
 
 
 def test_the_reason_in_a_protobuf_status_is_reported(collector):
-    server, answers, _ = collector
+    server, responses, _ = collector
     status = b"\x08\x03\x12\x0eno such\ntenant\x1a\x00"  # google.rpc.Status: a code, a message and one detail
-    answers.append((400, {"Content-Type": "application/x-protobuf"}, status))
+    responses.append((400, {"Content-Type": "application/x-protobuf"}, status))
     assert export(server, b"line").endswith("the collector returned 400: no such tenant")
 
 

@@ -122,9 +122,9 @@ class Caller:
         with trio.move_on_after(TIMEOUT_S if stays else PATIENCE_S) as patience:
             head = b"%b %b HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n" % (method, path, len(body))
             await self._messages.stream.send_all(head + body)
-            start, headers, answer = await self._messages.next(bodiless=method == b"HEAD")
+            start, headers, response = await self._messages.next(bodiless=method == b"HEAD")
             assert headers.get(b"for") == path, (path, start, headers)
-            assert answer == body_of_answer(method, path, body)
+            assert response == body_of_answer(method, path, body)
         if patience.cancelled_caught:
             assert not stays, f"{path} was never answered"
             self.left += 1

@@ -197,13 +197,13 @@ async def test_a_hedged_attempt_races_the_first_and_the_loser_is_reset(autojump_
     retry = RetryPolicy(("5xx",), per_try_timeout_s=1.0, hedge_on_per_try_timeout=True)
     balancing = LoadBalancing("round_robin")
     world.apply(world.target("api", slow, quick, retry=retry, load_balancing=balancing))
-    answers = []
+    responses = []
     for _ in range(2):
         began = trio.current_time()
         _status, _head, body = await world.ask()
-        answers.append((body, round(trio.current_time() - began, 1)))
-    assert {body for body, _ in answers} == {b"quick"}
-    slowest = max(seconds for _, seconds in answers)
+        responses.append((body, round(trio.current_time() - began, 1)))
+    assert {body for body, _ in responses} == {b"quick"}
+    slowest = max(seconds for _, seconds in responses)
     assert 1.2 <= slowest <= 1.2 + 10 * SLACK_S
     assert world.service().target.breaker.requests == 0
     assert world.service().target.breaker.retries == 0
@@ -269,16 +269,16 @@ async def test_a_retry_over_the_limit_waits_for_its_hedge(autojump_clock, world)
     backend = world.backend((1.5, answer(503, b"")), (2.0, answer(200, b"hedge")), (9.0, answer(200, b"another's")))
     limits = LimitsConfig(requests_max=2)
     world.apply(world.target("api", backend, limits=limits, retry=hedging(conditions=("5xx",), retries=2)))
-    answers = []
+    responses = []
 
     async def ask(after_s):
         await trio.sleep(after_s)
-        answers.append((await world.ask())[2])
+        responses.append((await world.ask())[2])
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask, 0.0)
         nursery.start_soon(ask, 1.7)  # its request takes the place of the first try
-    assert answers == [b"hedge", b"another's"]
+    assert responses == [b"hedge", b"another's"]
 
 
 async def test_retries_also_skip_the_endpoints_of_hedges(autojump_clock, world):

@@ -154,10 +154,10 @@ def test_bodies_of_any_length_follow_each_other_on_one_connection(pair, kind, se
         app.read_head()
         if rng.random() < 0.3:
             head, rest = b"Transfer-Encoding: chunked", b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
-            answer = head + b"\r\n\r\n" + (rest if body else b"0\r\n\r\n")
+            response = head + b"\r\n\r\n" + (rest if body else b"0\r\n\r\n")
         else:
-            answer = b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
-        sender = threading.Thread(target=send_in_pieces, args=(app, b"HTTP/1.1 200 OK\r\n" + answer, number))
+            response = b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+        sender = threading.Thread(target=send_in_pieces, args=(app, b"HTTP/1.1 200 OK\r\n" + response, number))
         sender.start()
         assert client.read_message()[1] == body
         sender.join()

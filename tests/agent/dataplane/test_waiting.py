@@ -85,14 +85,14 @@ class World(RoutedWorld):
 
     def ask_soon(self):
         """The answer's place, while it is on its way."""
-        answers = []
+        responses = []
 
         async def ask():
             with contextlib.suppress(trio.ClosedResourceError):  # by the end of the test
-                answers.append((await self.ask())[0])
+                responses.append((await self.ask())[0])
 
         self._nursery.start_soon(ask)
-        return answers
+        return responses
 
 
 @pytest.fixture
@@ -112,11 +112,11 @@ async def call(caller, times=1):
 
 async def asked(world, times):
     """So many requests, one after the other."""
-    answers = []
+    responses = []
     for _ in range(times):
-        answers.append(world.ask_soon())
+        responses.append(world.ask_soon())
         await trio.sleep(SOON_S)
-    return answers
+    return responses
 
 
 LONG = LONG_S, answer()
@@ -128,11 +128,11 @@ async def test_a_closed_http2_connection_makes_room_for_an_http1_one(autojump_cl
     server = world.server(LONG, answer())
     world.apply(world.target("api", server, limits=TWO))
     await call(await world.caller())
-    answers = await asked(world, 2)
-    assert answers == [[], []]
+    responses = await asked(world, 2)
+    assert responses == [[], []]
     server.http2[0].stream.socket.close()
     await trio.sleep(SOON_S)
-    assert answers == [[], [200]]
+    assert responses == [[], [200]]
 
 
 async def test_a_closed_http1_connection_makes_room_for_an_http2_one(autojump_clock, world):
@@ -147,24 +147,24 @@ async def test_a_closed_http1_connection_makes_room_for_an_http2_one(autojump_cl
 
 async def test_a_connection_to_one_instance_makes_room_for_one_to_another(autojump_clock, world):
     servers = world.server(LONG, answer()), world.server((2 * SOON_S, LAST))
-    answers = []
+    responses = []
     for wanted in (0, 1, 0):
         endpoints = [replace(one.endpoint, healthy=one is servers[wanted]) for one in servers]
         world.apply(world.target("api", *endpoints, limits=TWO))
-        answers += await asked(world, 1)
-    assert answers == [[], [], []]
+        responses += await asked(world, 1)
+    assert responses == [[], [], []]
     await trio.sleep(SOON_S)
-    assert answers == [[], [200], [200]]
+    assert responses == [[], [200], [200]]
 
 
 async def test_a_raised_limit_applies_to_waiting_requests(autojump_clock, world):
     server = world.server(LONG, answer())
     world.apply(world.target("api", server, limits=LimitsConfig(connections_max=1)))
-    answers = await asked(world, 2)
-    assert answers == [[], []]
+    responses = await asked(world, 2)
+    assert responses == [[], []]
     world.apply(world.target("api", server, limits=TWO))
     await trio.sleep(SOON_S)
-    assert answers == [[], [200]]
+    assert responses == [[], [200]]
 
 
 async def test_capacity_that_another_worker_frees_is_used(autojump_clock, world):
@@ -177,12 +177,12 @@ async def test_capacity_that_another_worker_frees_is_used(autojump_clock, world)
     (key,) = world.tables._acceptors
     elsewhere = other.row(f"{key} target api")
     elsewhere.tell(1, 0, 0, 0)
-    answers = await asked(world, 2)
-    assert answers == [[], []]
+    responses = await asked(world, 2)
+    assert responses == [[], []]
     elsewhere.tell(0, 0, 0, 0)
     world.tables.share()
     await trio.sleep(SOON_S)
-    assert answers == [[], [200]]
+    assert responses == [[], [200]]
 
 
 @pytest.mark.parametrize("change", ["more streams", "no more streams"])

@@ -34,9 +34,9 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 def ask_once(hops):
     client = hops.client()
     client.send(GET)
-    answer = client.read_message()
+    response = client.read_message()
     client.close()
-    return answer
+    return response
 
 
 @pytest.fixture
@@ -223,11 +223,11 @@ def test_a_worker_without_descriptors_rejects_new_connections_and_recovers(tmp_p
         for sock in flood:
             sock.close()
         deadline = time.monotonic() + DEADLINE_S
-        answer = None
-        while answer != b"ok" and time.monotonic() < deadline:
+        response = None
+        while response != b"ok" and time.monotonic() < deadline:
             with contextlib.suppress(OSError, AssertionError):
-                answer = ask_once(hops)[1]
-        assert answer == b"ok"
+                response = ask_once(hops)[1]
+        assert response == b"ok"
         own.end_test()
     finally:
         own.close()

@@ -21,7 +21,7 @@ from mesh.dns.zone import Zone
 from mesh.errors import NoLeader
 from mesh.model.catalog import Node, Service
 from mesh.model.command import Register
-from mesh.model.query import Answer, ReadMeta
+from mesh.model.query import IndexedResult, ReadMeta
 from mesh.state import queries
 from tests.support.host.loopback import free_ports
 from tests.support.state.state_backend import MemoryBackend
@@ -34,7 +34,7 @@ class ServerLike(MemoryBackend):
         if self.failure is not None:
             return None
         reading = queries.run(self.fsm.store, query)
-        return Answer(reading.value, ReadMeta(reading.index))
+        return IndexedResult(reading.value, ReadMeta(reading.index))
 
 
 @asynccontextmanager

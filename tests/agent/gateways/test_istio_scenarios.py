@@ -62,8 +62,8 @@ def on_one_connection(mesh, port, sni, *hosts):
             client.h2.send_headers(number, list(head.items()), end_stream=True)
             client.answers[number] = Answer()
             client.flush()
-            answer = client.answer(number)
-            found.append((answer.status, answer.headers.get(b"x-site", b"").decode()))
+            response = client.answer(number)
+            found.append((response.status, response.headers.get(b"x-site", b"").decode()))
         return found
 
 

@@ -138,10 +138,10 @@ async def test_slowly_sent_headers_are_cut_at_the_deadline(autojump_clock):
     async with serving() as client:
         assert (await client.ask("GET /v1/status/leader HTTP/1.1")).status == 200
         start = trio.current_time()
-        answers: list[Answer] = []
+        responses: list[Answer] = []
 
         async def read() -> None:
-            answers.append(await read_answer(client.stream))
+            responses.append(await read_answer(client.stream))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read)
@@ -151,7 +151,7 @@ async def test_slowly_sent_headers_are_cut_at_the_deadline(autojump_clock):
                     await client.stream.send_all(bytes([byte]))
                 except trio.BrokenResourceError:
                     break
-        assert answers[0].status == 408
+        assert responses[0].status == 408
         assert trio.current_time() - start <= 13  # 10 s after its first byte
 
 
@@ -192,8 +192,8 @@ async def test_blocking_query_wakes_on_the_change_it_waits_for(autojump_clock):
             await trio.sleep(30)
             assert len(client.backend.registry) == 1  # another key is no reason to wake
             await other.ask("PUT /v1/kv/a HTTP/1.1", "Content-Length: 1", body=b"3")
-        answer = await read_answer(client.stream)
-        assert (answer.status, answer.headers["x-consul-index"]) == (200, "12")
+        response = await read_answer(client.stream)
+        assert (response.status, response.headers["x-consul-index"]) == (200, "12")
         assert trio.current_time() == pytest.approx(60.0)
         assert len(client.backend.registry) == 0
 
@@ -212,8 +212,8 @@ async def test_blocking_query_wakes_on_the_change_it_waits_for(autojump_clock):
 async def test_a_blocking_query_times_out_with_the_current_result(autojump_clock, query, seconds):
     async with serving() as client:
         await client.ask("PUT /v1/kv/a HTTP/1.1", "Content-Length: 1", body=b"1")
-        answer = await client.ask(f"GET /v1/kv/a?index=10{query} HTTP/1.1")
-        assert (answer.status, answer.headers["x-consul-index"]) == (200, "10")
+        response = await client.ask(f"GET /v1/kv/a?index=10{query} HTTP/1.1")
+        assert (response.status, response.headers["x-consul-index"]) == (200, "10")
         assert trio.current_time() == pytest.approx(seconds)
 
 
@@ -234,8 +234,8 @@ async def test_slow_write_survives_index_parameters(autojump_clock):
 
 async def test_missing_key_blocks_with_404(autojump_clock):
     async with serving() as client:
-        answer = await client.ask("GET /v1/kv/a?index=1&wait=5s HTTP/1.1")
-        assert (answer.status, answer.body) == (404, b"")
+        response = await client.ask("GET /v1/kv/a?index=1&wait=5s HTTP/1.1")
+        assert (response.status, response.body) == (404, b"")
         assert trio.current_time() == pytest.approx(5.0)
 
 
@@ -254,8 +254,8 @@ async def test_a_client_that_half_closes_after_a_write_still_gets_its_response(a
     async with serving() as client:
         await client.send("PUT /v1/test/sleep?s=3 HTTP/1.1")
         await client.stream.send_eof()
-        answer = await read_answer(client.stream)
-        assert (answer.status, client.log) == (200, ["slept"])
+        response = await read_answer(client.stream)
+        assert (response.status, client.log) == (200, ["slept"])
         await client.done.wait()
 
 
@@ -282,14 +282,14 @@ async def test_a_drain_ends_waiting_and_idle_connections_but_not_a_response_in_p
         for client in (waiting, idle, fresh):
             await client.done.wait()
         assert trio.current_time() == pytest.approx(1.0)
-        answer = await read_answer(busy.stream)
-        assert (answer.status, answer.headers["connection"]) == (200, "close")
+        response = await read_answer(busy.stream)
+        assert (response.status, response.headers["connection"]) == (200, "close")
 
 
 async def test_a_handler_that_never_responds_times_out(autojump_clock):
     async with serving() as client:
-        answer = await client.ask("GET /v1/test/sleep?s=100000 HTTP/1.1")
-        assert (answer.status, client.log) == (500, ["cancelled"])
+        response = await client.ask("GET /v1/test/sleep?s=100000 HTTP/1.1")
+        assert (response.status, client.log) == (500, ["cancelled"])
         assert trio.current_time() == pytest.approx(720.0)
 
 
@@ -303,23 +303,23 @@ async def test_bug_in_a_handler_is_a_500_and_the_connection_goes_on(autojump_clo
 
 async def test_oversized_body_is_rejected_before_it_is_read(autojump_clock):
     async with serving() as client:
-        answer = await client.ask("PUT /v1/kv/k HTTP/1.1", "Content-Length: 1000000000", "Expect: 100-continue")
-        assert (answer.status, answer.headers["connection"]) == (413, "close")
+        response = await client.ask("PUT /v1/kv/k HTTP/1.1", "Content-Length: 1000000000", "Expect: 100-continue")
+        assert (response.status, response.headers["connection"]) == (413, "close")
 
 
 async def test_chunked_body_is_cut_at_the_limit(autojump_clock):
     async with serving() as client:
-        answers: list[Answer] = []
+        responses: list[Answer] = []
 
         async def read() -> None:
-            answers.append(await read_answer(client.stream))
+            responses.append(await read_answer(client.stream))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read)
             await client.send("PUT /v1/kv/k HTTP/1.1", "Transfer-Encoding: chunked")
             for _ in range(9):
                 await client.stream.send_all(b"10000\r\n" + b"x" * 65536 + b"\r\n")
-        assert answers[0].status == 413
+        assert responses[0].status == 413
         assert client.backend.commands == []
 
 
@@ -334,8 +334,8 @@ async def test_client_that_waits_for_continue_gets_it(autojump_clock):
 @pytest.mark.parametrize("framing", ["Content-Length: 1", "Transfer-Encoding: chunked"])
 async def test_a_rejected_client_gets_no_100_continue(autojump_clock, framing):
     async with serving() as client:
-        answer = await client.ask("PUT /nope HTTP/1.1", framing, "Expect: 100-continue")
-        assert (answer.status, answer.headers["connection"]) == (404, "close")
+        response = await client.ask("PUT /nope HTTP/1.1", framing, "Expect: 100-continue")
+        assert (response.status, response.headers["connection"]) == (404, "close")
 
 
 async def test_small_body_of_a_rejected_request_keeps_the_connection(autojump_clock):
@@ -365,10 +365,10 @@ async def test_small_body_of_a_rejected_request_keeps_the_connection(autojump_cl
 )
 async def test_invalid_requests_are_rejected(autojump_clock, lines, status, text):
     async with serving() as client:
-        answer = await client.ask(*lines)
-        assert (answer.status, answer.body.decode()[: len(text)]) == (status, text)
+        response = await client.ask(*lines)
+        assert (response.status, response.body.decode()[: len(text)]) == (status, text)
         if status == 405 and text:
-            assert answer.headers["allow"] == "OPTIONS,GET,PUT,DELETE"
+            assert response.headers["allow"] == "OPTIONS,GET,PUT,DELETE"
 
 
 async def test_options_head_and_redirects_are_handled(autojump_clock):
@@ -392,8 +392,8 @@ async def test_options_head_and_redirects_are_handled(autojump_clock):
 async def test_head_never_writes(autojump_clock):
     async with serving() as client:
         await client.send("HEAD /v1/catalog/register HTTP/1.1")
-        answer = await read_answer(client.stream, head_only=True)
-        assert answer.status == 405
+        response = await read_answer(client.stream, head_only=True)
+        assert response.status == 405
         await client.send("GET /v1/kv/k HTTP/1.1", "X-HTTP-Method-Override: DELETE")
         assert (await read_answer(client.stream)).status == 404
         assert client.backend.commands == []
@@ -401,8 +401,8 @@ async def test_head_never_writes(autojump_clock):
 
 async def test_json_is_indented_on_request(autojump_clock):
     async with serving() as client:
-        answer = await client.ask("GET /v1/catalog/datacenters?pretty HTTP/1.1")
-        assert answer.body == b'[\n    "dc1"\n]\n'
+        response = await client.ask("GET /v1/catalog/datacenters?pretty HTTP/1.1")
+        assert response.body == b'[\n    "dc1"\n]\n'
     async with serving(HttpSettings(pretty=True)) as client:
         assert (await client.ask("GET /v1/catalog/datacenters HTTP/1.1")).body == b'[\n    "dc1"\n]\n'
 
@@ -412,10 +412,10 @@ async def test_large_responses_are_compressed_for_clients_that_accept_it(autojum
         plain = await client.ask("GET /v1/test/large HTTP/1.1")
         assert "content-encoding" not in plain.headers
         for accept, compressed in (("gzip, deflate", True), ("gzip;q=0", False), ("br", False), ("*", True)):
-            answer = await client.ask("GET /v1/test/large HTTP/1.1", f"Accept-Encoding: {accept}")
-            assert ("content-encoding" in answer.headers) == compressed, accept
-            assert (gzip.decompress(answer.body) if compressed else answer.body) == plain.body
-            assert answer.headers["vary"] == "Accept-Encoding"
+            response = await client.ask("GET /v1/test/large HTTP/1.1", f"Accept-Encoding: {accept}")
+            assert ("content-encoding" in response.headers) == compressed, accept
+            assert (gzip.decompress(response.body) if compressed else response.body) == plain.body
+            assert response.headers["vary"] == "Accept-Encoding"
         small = await client.ask("GET /v1/status/leader HTTP/1.1", "Accept-Encoding: gzip")
         assert "content-encoding" not in small.headers
 
@@ -453,21 +453,21 @@ async def test_a_cross_origin_page_may_not_write(autojump_clock):
             ("null", 403),
             ("http://localhost:3000", 403),
         ):
-            answer = await client.ask("PUT /v1/kv/k HTTP/1.1", f"Origin: {origin}", "Content-Length: 1", body=b"v")
-            assert answer.status == status, origin
+            response = await client.ask("PUT /v1/kv/k HTTP/1.1", f"Origin: {origin}", "Content-Length: 1", body=b"v")
+            assert response.status == status, origin
         assert (await client.ask("GET /v1/kv/k HTTP/1.1", "Origin: http://evil.example")).status == 200
     opened = HttpSettings(response_headers=(("Access-Control-Allow-Origin", "*"),))
     async with serving(opened) as client:
-        answer = await client.ask("PUT /v1/kv/k HTTP/1.1", "Origin: http://a.example", "Content-Length: 1", body=b"v")
-        assert (answer.status, answer.headers["access-control-allow-origin"]) == (200, "*")
+        response = await client.ask("PUT /v1/kv/k HTTP/1.1", "Origin: http://a.example", "Content-Length: 1", body=b"v")
+        assert (response.status, response.headers["access-control-allow-origin"]) == (200, "*")
 
 
 async def test_every_response_declares_its_type_and_forbids_sniffing(autojump_clock):
     async with serving() as client:
         for line in ("GET /v1/status/leader", "GET /nope", "OPTIONS /v1/kv/k", "GET /v1/kv/k?index=x", "GET /v1//x"):
-            answer = await client.ask(f"{line} HTTP/1.1")
-            assert answer.headers["x-content-type-options"] == "nosniff"
-            assert answer.headers["content-type"] in ("application/json", "text/plain; charset=utf-8")
+            response = await client.ask(f"{line} HTTP/1.1")
+            assert response.headers["x-content-type-options"] == "nosniff"
+            assert response.headers["content-type"] in ("application/json", "text/plain; charset=utf-8")
 
 
 def run_bytes(pieces: list[bytes]) -> bytes:
@@ -550,16 +550,16 @@ async def test_a_request_that_arrives_during_a_drain_is_served(autojump_clock):
         await trio.testing.wait_all_tasks_blocked()
         await client.send("PUT /v1/kv/k HTTP/1.1", "Content-Length: 1", body=b"v")
         client.connection.drain()  # it has woken, but not run yet
-        answer = await read_answer(client.stream)
-        assert (answer.status, answer.headers["connection"]) == (200, "close")
+        response = await read_answer(client.stream)
+        assert (response.status, response.headers["connection"]) == (200, "close")
         assert await client.stream.receive_some() == b""
         await client.done.wait()
 
 
 async def test_a_handler_that_never_ends_gets_an_error_response_and_a_close(autojump_clock):
     async with serving(HttpSettings(limits=HttpLimits(handler_s=5))) as client:
-        answer = await client.ask("PUT /v1/test/sleep?s=1000 HTTP/1.1")
-        assert (answer.status, answer.body) == (500, b"The request took too long")
+        response = await client.ask("PUT /v1/test/sleep?s=1000 HTTP/1.1")
+        assert (response.status, response.body) == (500, b"The request took too long")
         assert trio.current_time() == pytest.approx(5, abs=0.2)
         await client.done.wait()
         assert client.log == ["cancelled"]

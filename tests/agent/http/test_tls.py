@@ -68,11 +68,11 @@ async def test_only_clients_of_the_ca_are_accepted_and_a_reload_replaces_certifi
     await server.listen()
     nursery.start_soon(server.run)
     assert b"alert certificate required" in (await ask(server, client(certificate=False)))[0]
-    answer, first = await ask(server, client(certificate=True))
-    assert answer == b"HTTP/1.1 200 OK"
+    response, first = await ask(server, client(certificate=True))
+    assert response == b"HTTP/1.1 200 OK"
     server.reload(HttpSettings(), https_context(listener("dc1-server-consul-1", tls_min_version="TLSv1_3")))
-    answer, second = await ask(server, client(certificate=False))
-    assert (answer, second != first) == (b"HTTP/1.1 200 OK", True)
+    response, second = await ask(server, client(certificate=False))
+    assert (response, second != first) == (b"HTTP/1.1 200 OK", True)
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])

@@ -59,11 +59,11 @@ async def test_a_slow_or_dead_url_times_out():
 
 
 async def test_the_last_good_keys_stay_in_use_until_new_ones_arrive(tmp_path):
-    answers = {"line": "200 OK", "body": KEYS.encode()}
+    responses = {"line": "200 OK", "body": KEYS.encode()}
     told = trio.Event()
 
     def answer(head):
-        return answer_with(answers["line"], answers["body"])(head)
+        return answer_with(responses["line"], responses["body"])(head)
 
     async with listening(answer) as address, trio.open_nursery() as nursery:
         source = KeySource(url=f"http://{address}/", refresh_s=0.01, retry_s=0.01, retry_max_s=0.01)
@@ -74,12 +74,12 @@ async def test_the_last_good_keys_stay_in_use_until_new_ones_arrive(tmp_path):
         with trio.fail_after(20):
             await told.wait()
             assert key_sets.keys(source) == KEYS
-            answers["line"] = "503 Service Unavailable"
+            responses["line"] = "503 Service Unavailable"
             while not key_sets.problem(source):
                 await trio.sleep(0.01)
             assert key_sets.keys(source) == KEYS
             told = trio.Event()
-            answers.update(line="200 OK", body=jwks(jwk(key_id="two")).encode())
+            responses.update(line="200 OK", body=jwks(jwk(key_id="two")).encode())
             await told.wait()
             assert "two" in key_sets.keys(source)
             while key_sets.problem(source):

@@ -54,8 +54,8 @@ async def test_the_application_receives_the_original_request_and_the_caller_only
 async def test_only_redirects_to_the_same_host_are_followed(location, status):
     def answer(head):
         redirect = answer_with("302 Found", b"", f"Location: {location.replace('PORT', app.rpartition(':')[2])}")
-        answers = {b"/start": redirect, b"/ok": answer_with("200 OK"), b"/down": answer_with("503 Unavailable")}
-        return answers[head.split()[1]](head)
+        responses = {b"/start": redirect, b"/ok": answer_with("200 OK"), b"/down": answer_with("503 Unavailable")}
+        return responses[head.split()[1]](head)
 
     async with listening(answer) as app:
         assert await status_of("httpGet", app, path="/start") == status

@@ -30,10 +30,10 @@ async def test_a_response_carries_the_servers_time():
 
 async def test_calls_share_a_connection_and_responses_come_in_any_order():
     async with running() as (service, server, pool, address):
-        answers = {}
+        responses = {}
 
         async def call(body: bytes) -> None:
-            answers[body] = await pool.call(address, body, timeout_s=DEADLINE_S)
+            responses[body] = await pool.call(address, body, timeout_s=DEADLINE_S)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(call, b"wait")
@@ -41,7 +41,7 @@ async def test_calls_share_a_connection_and_responses_come_in_any_order():
             for number in range(50):
                 await call(b"echo %d" % number)
             service.release.set()
-        assert answers == {b"wait": b"released", **{b"echo %d" % n: b"%d" % n for n in range(50)}}
+        assert responses == {b"wait": b"released", **{b"echo %d" % n: b"%d" % n for n in range(50)}}
         assert server.counters["connections_accepted"] == 1
 
 

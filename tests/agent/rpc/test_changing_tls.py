@@ -62,19 +62,19 @@ async def changing(nursery):
 async def test_no_call_is_lost_when_a_connection_is_replaced(changing, nursery):
     pool = RpcPool(random.Random(1), tls=changing.by_tls)
     await nursery.start(pool.run)
-    answers: list[bytes] = []
+    responses: list[bytes] = []
 
     async def ask(number: int) -> None:
         for turn in range(20):
-            answers.append(await pool.call(changing.address, b"%d %d" % (number, turn), timeout_s=30))
+            responses.append(await pool.call(changing.address, b"%d %d" % (number, turn), timeout_s=30))
 
     async with trio.open_nursery() as callers:
         for number in range(10):
             callers.start_soon(ask, number)
-        while len(answers) < 200:
+        while len(responses) < 200:
             changing.change()
             await trio.lowlevel.checkpoint()
-    assert len(set(answers)) == 200
+    assert len(set(responses)) == 200
 
 
 async def test_a_raft_connection_follows_tls_changes_made_during_its_handshake(changing, nursery):

@@ -43,13 +43,13 @@ class Agent:
 
     async def services(self) -> dict[str, Service]:
         failure, self.backend.failure = self.backend.failure, None
-        answer = await self.backend.read(GetNodeServices("node-1"), ReadOptions())
+        result = await self.backend.read(GetNodeServices("node-1"), ReadOptions())
         self.backend.failure = failure
-        return {service.service_id: service for service in answer.value.services} if answer.value else {}
+        return {service.service_id: service for service in result.value.services} if result.value else {}
 
     async def checks(self) -> dict[str, Check]:
-        answer = await self.backend.read(ListNodeChecks("node-1"), ReadOptions())
-        return {check.check_id: check for check in answer.value}
+        result = await self.backend.read(ListNodeChecks("node-1"), ReadOptions())
+        return {check.check_id: check for check in result.value}
 
 
 @pytest.fixture
@@ -61,15 +61,15 @@ async def agent(nursery: trio.Nursery) -> Agent:
 
 
 async def test_the_node_is_registered_as_it_describes_itself(agent: Agent, autojump_clock: Clock) -> None:
-    answer = await agent.backend.read(GetNodeServices("node-1"), ReadOptions())
-    assert answer.value is not None
-    assert replace(answer.value.node, create_index=0, modify_index=0) == NODE
+    result = await agent.backend.read(GetNodeServices("node-1"), ReadOptions())
+    assert result.value is not None
+    assert replace(result.value.node, create_index=0, modify_index=0) == NODE
     agent.node = replace(NODE, meta={"rack": "2"})
     agent.synchronizer.node_changed()
     await trio.testing.wait_all_tasks_blocked()
-    answer = await agent.backend.read(GetNodeServices("node-1"), ReadOptions())
-    assert answer.value is not None
-    assert answer.value.node.meta == {"rack": "2"}
+    result = await agent.backend.read(GetNodeServices("node-1"), ReadOptions())
+    assert result.value is not None
+    assert result.value.node.meta == {"rack": "2"}
 
 
 async def test_a_change_reaches_the_catalog_immediately_without_a_read(agent: Agent, autojump_clock: Clock) -> None:
@@ -123,9 +123,9 @@ async def test_a_restarting_agent_does_not_take_its_healthy_services_out(tmp_pat
             if checks_run:
                 nursery.start_soon(runner.run)
                 await trio.sleep(30)
-            answer = await backend.read(ListNodeChecks("node-1"), ReadOptions())
+            result = await backend.read(ListNodeChecks("node-1"), ReadOptions())
             nursery.cancel_scope.cancel()
-        return [check for check in answer.value if check.check_id != "ttl"]
+        return [check for check in result.value if check.check_id != "ttl"]
 
     assert {check.status for check in await run_once(checks_run=False, passing=True)} == {"passing"}
     commands = len(backend.commands)
@@ -165,9 +165,9 @@ async def test_a_node_row_overwritten_at_startup_is_corrected_within_seconds(
 ) -> None:
     await agent.backend.apply(Register(replace(NODE, meta={})))
     await trio.sleep(11)
-    answer = await agent.backend.read(GetNodeServices("node-1"), ReadOptions())
-    assert answer.value is not None
-    assert answer.value.node.meta == NODE.meta
+    result = await agent.backend.read(GetNodeServices("node-1"), ReadOptions())
+    assert result.value is not None
+    assert result.value.node.meta == NODE.meta
 
 
 async def test_a_failed_sync_is_retried_with_growing_pauses_and_then_catches_up(

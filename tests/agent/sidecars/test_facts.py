@@ -10,7 +10,7 @@ from agent.sidecars.facts import ClusterFacts
 from mesh.errors import NoLeader
 from mesh.model.catalog import Node, Service
 from mesh.model.command import EntriesApply, Register
-from mesh.model.query import Answer, ListServiceHealth, ReadMeta
+from mesh.model.query import IndexedResult, ListServiceHealth, ReadMeta
 from mesh.resources.document import Document, entry_of
 from mesh.state import queries
 from tests.support.state.state_backend import MemoryBackend
@@ -23,7 +23,7 @@ class NearBackend(MemoryBackend):
         if self.failure is not None:
             return None
         reading = queries.run(self.fsm.store, query)
-        return Answer(reading.value, ReadMeta(reading.index))
+        return IndexedResult(reading.value, ReadMeta(reading.index))
 
 
 def register(port):

@@ -13,7 +13,7 @@ from agent.sidecars.rule_index import COMPLETE_S, RuleIndex
 from mesh.errors import NoLeader
 from mesh.model.command import IntentionUpsert, KvSet
 from mesh.model.intention import Intention
-from mesh.model.query import Answer, ReadMeta, ReadOptions
+from mesh.model.query import IndexedResult, ReadMeta, ReadOptions
 from tests.support.agents.clusters import three_servers, until
 from tests.support.state.state_backend import MemoryBackend
 
@@ -24,10 +24,10 @@ class Follower(MemoryBackend):
     """A server without a leader."""
 
     async def read(self, query, options):
-        answer = await super().read(query, options)
+        result = await super().read(query, options)
         if options.consistency != "stale":
             raise NoLeader("No cluster leader")
-        return Answer(answer.value, ReadMeta(answer.meta.index, known_leader=False, applied_index=self._index))
+        return IndexedResult(result.value, ReadMeta(result.meta.index, known_leader=False, applied_index=self._index))
 
 
 async def server(kind, *actions):

@@ -51,10 +51,10 @@ class Link:
             if query not in self._known:
                 await trio.sleep(ROUND_TRIP_S)
                 self._known.add(query)
-        answer = await self.backend.read(query, options)
+        result = await self.backend.read(query, options)
         if isinstance(query, ListScopedEntries | ListConfigEntries):
-            self.received += [entry.name for entry in answer.value] or ["nothing"]
-        return answer
+            self.received += [entry.name for entry in result.value] or ["nothing"]
+        return result
 
 
 def resource(kind: str, name: str, spec: dict, namespace: str = "default") -> ConfigEntry:

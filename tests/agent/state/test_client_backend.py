@@ -74,8 +74,8 @@ async def test_calls_above_the_rate_limit_are_not_sent():
 
 async def test_a_read_is_retried_on_another_server_when_its_server_dies():
     async with client_of("die", "fine") as (client, servers, flaky):
-        answer = await client.read(GetKv("k"), ReadOptions())
-        assert answer.meta.index == 7
+        result = await client.read(GetKv("k"), ReadOptions())
+        assert result.meta.index == 7
         assert [len(server.calls) for server in flaky] == [1, 1]
         assert servers.preferred().name == "s1"
 
@@ -138,8 +138,8 @@ async def test_a_real_client_survives_each_server_in_turn():
         favourite = client.cluster.servers.preferred()
         await client.write(KvSet("k", b"v"))
         await cluster.agents[favourite.name].kill()
-        answer = await client.backend.read(GetKv("k"), ReadOptions())
-        assert answer.value.value == b"v"
+        result = await client.backend.read(GetKv("k"), ReadOptions())
+        assert result.value.value == b"v"
 
 
 # -- the list of servers

@@ -29,8 +29,8 @@ class Servers(StateBackend):
             raise self.policy_error
         if not self.has_leader and options.consistency != "stale":
             raise NoLeader("no leader")
-        answer = await super().read(query, options)
-        return replace(answer, meta=replace(answer.meta, known_leader=self.has_leader))
+        result = await super().read(query, options)
+        return replace(result, meta=replace(result.meta, known_leader=self.has_leader))
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from agent.state import follow as follow_module
 from agent.state.follow import follow
 from mesh.errors import NoLeader, Unreachable
 from mesh.model.command import KvSet
-from mesh.model.query import Answer, GetKv, ReadMeta
+from mesh.model.query import GetKv, IndexedResult, ReadMeta
 from tests.support.credentials.certificates import NOW_S
 from tests.support.state.state_backend import StateBackend, WallClock
 
@@ -28,7 +28,7 @@ class Script:
         if isinstance(step, Exception):
             raise step
         index, value = step if isinstance(step, tuple) else (step, None)
-        return Answer(value, ReadMeta(index=index))
+        return IndexedResult(value, ReadMeta(index=index))
 
 
 async def heard_from(backend, *, seconds: float):

@@ -6,7 +6,7 @@ import trio
 
 from agent.acl.resolver import ServerResolver
 from agent.rpc import result_parts
-from agent.rpc.calls import OWN, Part, ReadAnswer, decode_answer, encode_read
+from agent.rpc.calls import OWN, Part, ReadResponse, decode_read_response, encode_read
 from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, not_held
 from agent.state.guard import Guard, Judge
 from agent.system.cluster_time import ClusterTime
@@ -16,13 +16,13 @@ from mesh.errors import LimitExceeded, NotFound, PermissionDenied
 from mesh.model.acl import Rule
 from mesh.model.command import KvDelete, KvSet, Transaction
 from mesh.model.kv import KvEntry
-from mesh.model.query import Answer, ListKv, ReadMeta, ReadOptions, ReadTransaction
+from mesh.model.query import IndexedResult, ListKv, ReadMeta, ReadOptions, ReadTransaction
 from mesh.model.transaction import KvOperation
 from mesh.state.store import Store
 from tests.support.agents.clusters import three_servers, until
 
 QUERY = ListKv("big/")
-ANSWER = Answer(tuple(KvEntry(f"big/{number}", b"x" * 300) for number in range(3000)), ReadMeta(7, is_less=True))
+ANSWER = IndexedResult(tuple(KvEntry(f"big/{number}", b"x" * 300) for number in range(3000)), ReadMeta(7, is_less=True))
 
 
 class Line:
@@ -45,16 +45,16 @@ class Line:
 
 
 async def test_concurrent_readers_share_one_transfer_in_small_parts():
-    line, receiver, answers = Line(), ResultReceiver(), []
+    line, receiver, responses = Line(), ResultReceiver(), []
 
     async def read():
-        answers.append(await receiver.read(QUERY, OWN, line.send))
+        responses.append(await receiver.read(QUERY, OWN, line.send))
 
     async with trio.open_nursery() as nursery:
         for _ in range(8):
             nursery.start_soon(read)
-    assert answers[0] == ANSWER
-    assert all(answer.value is answers[0].value for answer in answers)
+    assert responses[0] == ANSWER
+    assert all(result.value is responses[0].value for result in responses)
     assert 8 < len(line.sizes) < 16  # a first part each, and the rest once
     assert max(line.sizes) < 2 * PART_BYTES
 
@@ -75,24 +75,24 @@ async def test_a_read_starts_again_if_an_older_server_takes_over():
 
 
 async def test_an_older_agent_gets_one_response_up_to_the_wire_limit(monkeypatch):
-    assert decode_answer(QUERY, await ResultSender().first(QUERY, ANSWER, in_parts=False)) == ANSWER
+    assert decode_read_response(QUERY, await ResultSender().first(QUERY, ANSWER, in_parts=False)) == ANSWER
     monkeypatch.setattr(result_parts, "WIRE_BYTES_MAX", PART_BYTES)
     with pytest.raises(LimitExceeded, match="limit for older agents"):
         await ResultSender().first(QUERY, ANSWER, in_parts=False)
 
 
 async def test_a_filtered_result_is_shared_only_between_callers_with_the_same_permissions():
-    store, answer = Store(), Answer(ANSWER.value, ReadMeta(7))
+    store, result = Store(), IndexedResult(ANSWER.value, ReadMeta(7))
     judge = Judge(ServerResolver(store, "dc1", ClusterTime(float), None), Usage())
     guard = Guard(store, judge)
     one, other = (Rights([Rule("key", key, is_prefix=False, level="read")]) for key in ("big/1", "big/2"))
-    assert guard.is_slow(one, QUERY, answer)
-    first, second, again = [await guard.seen_in_slices(rights, QUERY, answer) for rights in (one, other, one)]
+    assert guard.is_slow(one, QUERY, result)
+    first, second, again = [await guard.seen_in_slices(rights, QUERY, result) for rights in (one, other, one)]
     assert ([row.key for row in first.value], [row.key for row in second.value]) == (["big/1"], ["big/2"])
     assert again.value is first.value
     assert again.meta.is_less
     with pytest.raises(PermissionDenied):
-        await Guard(store, judge, key_lists=True).seen_in_slices(one, QUERY, answer)
+        await Guard(store, judge, key_lists=True).seen_in_slices(one, QUERY, result)
 
 
 async def test_a_large_tree_is_read_at_every_agent_and_deleted_on_every_server():
@@ -105,15 +105,15 @@ async def test_a_large_tree_is_read_at_every_agent_and_deleted_on_every_server()
         for agent in (client, *cluster.servers()):
             assert [row.key for row in (await agent.backend.read(QUERY, ReadOptions())).value] == keys
 
-        leader, answers = await cluster.wait_for_leader(), []
+        leader, responses = await cluster.wait_for_leader(), []
 
         async def read():
-            answers.append(await leader.backend.read(QUERY, ReadOptions()))
+            responses.append(await leader.backend.read(QUERY, ReadOptions()))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read)
             nursery.start_soon(read)
-        assert answers[0].value is answers[1].value
+        assert responses[0].value is responses[1].value
 
         tree = ReadTransaction((KvOperation("get-tree", "big/"),))
         assert [row.kv.key for row in (await client.backend.read(tree, ReadOptions())).value.rows] == keys
@@ -126,7 +126,7 @@ async def test_a_large_tree_is_read_at_every_agent_and_deleted_on_every_server()
 
         async def relayed(part):
             response = await follower.handle(encode_read(QUERY, ReadOptions(), forwarded=False, part=part))
-            return msgspec.msgpack.decode(response, type=ReadAnswer)
+            return msgspec.msgpack.decode(response, type=ReadResponse)
 
         first = await relayed(Part())
         with pytest.raises(NotFound):

@@ -44,9 +44,9 @@ async def test_a_restarted_server_without_a_leader_serves_no_empty_state_and_kee
 
         await cluster.start_server("s2", tmp_path / "s2")
         with trio.fail_after(30):
-            while (answer := server.backend.read_at_once(GetKv("k"), STALE)) is None:
+            while (result := server.backend.read_at_once(GetKv("k"), STALE)) is None:
                 await trio.sleep(0.001)
-        assert answer.value.value == b"v"
+        assert result.value.value == b"v"
         await server.write(AclModeSet(AclMode("off", "deny")))
         await until(lambda: server.cluster.acl.mode == "off")
         await until(lambda: "off" in (tmp_path / "s1" / "raft" / "acl-mode.json").read_text())

@@ -28,8 +28,8 @@ from tests.support.host.deadlines import DEADLINE_S
 
 
 async def get(agent, key: str, **options):
-    answer = await agent.backend.read(GetKv(key), ReadOptions(**options))
-    return None if answer.value is None else answer.value.value
+    result = await agent.backend.read(GetKv(key), ReadOptions(**options))
+    return None if result.value is None else result.value.value
 
 
 async def test_a_write_at_any_agent_is_read_at_any_other():
@@ -66,10 +66,10 @@ async def test_a_blocking_query_wakes_on_a_write_at_another_agent():
         first, second = cluster.followers()
         await first.write(KvSet("watched", b"old"))
         for reader in (first, second, cluster.leader(), client):
-            answer = await reader.backend.read(ListKv("watched"), ReadOptions())
+            result = await reader.backend.read(ListKv("watched"), ReadOptions())
             seen = []
 
-            async def block(reader=reader, index=answer.meta.index, seen=seen) -> None:
+            async def block(reader=reader, index=result.meta.index, seen=seen) -> None:
                 seen.append(await reader.backend.read(ListKv("watched"), ReadOptions(min_index=index, wait_s=60)))
 
             leader = cluster.leader()
@@ -85,7 +85,7 @@ async def test_a_blocking_query_wakes_on_a_write_at_another_agent():
                 value = b"new for " + reader.cluster.node_id.encode()
                 await second.write(KvSet("watched", value))
             assert seen[0].value[0].value == value
-            assert seen[0].meta.index > answer.meta.index
+            assert seen[0].meta.index > result.meta.index
 
 
 async def test_a_blocking_query_that_times_out_returns_the_current_result():
@@ -93,8 +93,8 @@ async def test_a_blocking_query_that_times_out_returns_the_current_result():
         agent = cluster.followers()[0]
         await agent.write(KvSet("k", b"v"))
         index = (await agent.backend.read(GetKv("k"), ReadOptions())).meta.index
-        answer = await agent.backend.read(GetKv("k"), ReadOptions(min_index=index, wait_s=0.1))
-        assert (answer.value.value, answer.meta.index) == (b"v", index)
+        result = await agent.backend.read(GetKv("k"), ReadOptions(min_index=index, wait_s=0.1))
+        assert (result.value.value, result.meta.index) == (b"v", index)
 
 
 READERS = 60  # far more than agents have waiting reads of their own
@@ -154,7 +154,7 @@ async def test_writes_and_blocked_reads_survive_the_death_of_the_leader():
             for agent in (*cluster.servers(), client):
                 assert await get(agent, "k") == b"before"
             assert isinstance(await client.backend.apply(KvSet("k", b"after")), Applied)
-        assert [answer.value.value for answer in seen] == [b"after", b"after"]
+        assert [result.value.value for result in seen] == [b"after", b"after"]
 
 
 async def test_without_a_quorum_stale_reads_succeed_and_others_report_no_leader(monkeypatch):
@@ -167,10 +167,10 @@ async def test_without_a_quorum_stale_reads_succeed_and_others_report_no_leader(
         await leader.kill()
         await until(lambda: survivor.cluster.leadership.leader_id is None)
         monkeypatch.setattr(survivor.backend._leader, "hold_s", 0.3)
-        answer = await survivor.backend.read(GetKv("k"), ReadOptions(consistency="stale"))
-        assert answer.value.value == b"v"
-        assert not answer.meta.known_leader
-        assert answer.meta.last_contact_s > 0
+        result = await survivor.backend.read(GetKv("k"), ReadOptions(consistency="stale"))
+        assert result.value.value == b"v"
+        assert not result.meta.known_leader
+        assert result.meta.last_contact_s > 0
         for consistency in ("default", "consistent"):
             with pytest.raises(NoLeader, match="No cluster leader"):
                 await survivor.backend.read(GetKv("k"), ReadOptions(consistency=consistency))

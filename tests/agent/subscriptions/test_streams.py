@@ -173,8 +173,8 @@ async def test_cached_reads_do_not_use_up_the_subscriptions_of_sidecars(monkeypa
         await client.write(instance(1, output="left out by a subscription"))
         for number in range(8):
             await client.backend.read(GetKv(str(number)), StandingRead())  # as the cache does for each entry
-        answer = await client.backend.read(API, StandingRead(for_sidecars=True))
-        assert not answer.value[0].checks[0].output
+        result = await client.backend.read(API, StandingRead(for_sidecars=True))
+        assert not result.value[0].checks[0].output
 
 
 async def test_a_repeated_stale_read_is_served_locally_and_sees_the_agents_own_writes():
@@ -214,8 +214,8 @@ async def test_a_view_follows_the_permissions_of_its_token():
         return AclSet(AclPolicy("p", "p", rules=(Rule("key", prefix, is_prefix=True, level="read"),)))
 
     def keys() -> list[str] | None:
-        answer = reader.read_at_once(ListKv(""), STALE)
-        return answer and [row.key for row in answer.value]
+        result = reader.read_at_once(ListKv(""), STALE)
+        return result and [row.key for row in result.value]
 
     async with world(expect=1) as cluster:
         server, client = await cluster.start_server("s1"), await cluster.start_client("c1")

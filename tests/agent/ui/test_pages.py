@@ -36,20 +36,20 @@ async def browser(**settings: object):
 @pytest.mark.parametrize("path", ["/ui/", "/ui/dc1/services/web/topology", "/ui/dc1/kv/a%2Fb/edit?filter=x"])
 async def test_every_path_below_the_ui_serves_the_page(path):
     async with browser() as client:
-        answer = await client.get(path)
-        assert answer.status_code == 200
-        assert re.search('<script type="module" src="/ui/assets/[0-9a-f]+/main.js">', answer.text)
-        assert "<script>" not in answer.text  # whatever the configuration holds
+        response = await client.get(path)
+        assert response.status_code == 200
+        assert re.search('<script type="module" src="/ui/assets/[0-9a-f]+/main.js">', response.text)
+        assert "<script>" not in response.text  # whatever the configuration holds
 
 
 async def test_all_assets_are_served_with_their_type_and_a_strict_content_security_policy():
     async with browser(content_path="/mesh/page/") as client:
         page = (await client.get("/mesh/page/")).text
         for path in re.findall('(?:src|href)="([^"]+)"', page):
-            answer = await client.get(path)
-            assert answer.status_code == 200
-            assert answer.headers["content-type"].startswith(("text/javascript", "text/css", "image/svg+xml"))
-            assert "default-src 'none'; script-src 'self'" in answer.headers["content-security-policy"]
+            response = await client.get(path)
+            assert response.status_code == 200
+            assert response.headers["content-type"].startswith(("text/javascript", "text/css", "image/svg+xml"))
+            assert "default-src 'none'; script-src 'self'" in response.headers["content-security-policy"]
 
 
 async def test_an_asset_of_another_version_is_404():
@@ -72,8 +72,8 @@ async def test_browsers_are_redirected_to_the_web_ui_and_probes_get_a_response()
         led = await client.get("/", headers={"Accept": "text/html,*/*"})
         assert (led.status_code, led.headers["location"]) == (302, "/ui/")
         assert (await client.get("/ui")).headers["location"] == "/ui/"
-        answer = await client.get("/")
-        assert (answer.status_code, answer.links["alternate"]["url"]) == (200, "/ui/")
+        response = await client.get("/")
+        assert (response.status_code, response.links["alternate"]["url"]) == (200, "/ui/")
 
 
 def test_the_page_stays_small():

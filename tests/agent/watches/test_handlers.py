@@ -39,37 +39,37 @@ def watch(*args, **fields):
 async def test_a_handler_receives_each_change_once_with_its_index(tmp_path, nursery):
     told = tmp_path / "told"
     script = f'echo "$CONSUL_INDEX $(cat)" >> {told}'
-    answers = Answers(["a"], ["a"], ["b"])
-    watches = WatchHandlers(answers.get, [watch("/bin/sh", "-c", script)])
+    responses = Answers(["a"], ["a"], ["b"])
+    watches = WatchHandlers(responses.get, [watch("/bin/sh", "-c", script)])
     nursery.start_soon(watches.run)
-    await answers.over.wait()
+    await responses.over.wait()
     assert told.read_text() == '5 ["a"]\n7 ["b"]\n'
-    assert answers.queries[1:3] == [f"/v1/catalog/nodes?index={index}&wait=50s" for index in (5, 6)]
+    assert responses.queries[1:3] == [f"/v1/catalog/nodes?index={index}&wait=50s" for index in (5, 6)]
 
 
 async def test_a_reload_ends_a_watch_with_its_handler_and_leaves_the_others_alone(tmp_path, nursery):
     fifo = tmp_path / "alive"
     os.mkfifo(fifo)
     reader = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
-    answers, kept = Answers(["a"], ["a"]), watch("true")
-    watches = WatchHandlers(answers.get, [watch("/bin/sh", "-c", f"exec 3> {fifo}; echo up >&3; sleep 1000 & wait")])
+    responses, kept = Answers(["a"], ["a"]), watch("true")
+    watches = WatchHandlers(responses.get, [watch("/bin/sh", "-c", f"exec 3> {fifo}; echo up >&3; sleep 1000 & wait")])
     nursery.start_soon(watches.run)
     await trio.lowlevel.wait_readable(reader)
     assert os.read(reader, 9) == b"up\n"
     watches.reload([kept])
-    await answers.over.wait()
+    await responses.over.wait()
     watches.reload([watch("true")])
     await trio.lowlevel.wait_readable(reader)
     assert os.read(reader, 9) == b""  # nobody has it open any more
     os.close(reader)
-    assert len(answers.queries) == 3
+    assert len(responses.queries) == 3
 
 
 async def test_a_failed_handler_still_receives_the_next_change(caplog, nursery):
-    answers = Answers(["a"], ["b"])
+    responses = Answers(["a"], ["b"])
     with caplog.at_level(logging.WARNING, "mesh.watches"):
-        nursery.start_soon(WatchHandlers(answers.get, [watch("/bin/sh", "-c", "echo why; exit 3")]).run)
-        await answers.over.wait()
+        nursery.start_soon(WatchHandlers(responses.get, [watch("/bin/sh", "-c", "echo why; exit 3")]).run)
+        await responses.over.wait()
     assert [record.getMessage() for record in caplog.records] == [
         "the handler of the watch of nodes (/v1/catalog/nodes) failed: /bin/sh ended with status 3: why\n"
     ] * 2

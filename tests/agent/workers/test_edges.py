@@ -241,10 +241,10 @@ async def test_a_workers_observations_outlive_it_for_their_window(autojump_clock
 async def test_a_response_is_bounded_and_reports_what_it_omits(autojump_clock):
     edges = tuple(Edge("web", "GET", f"/{number}", number + 1, 0) for number in range(15_000))
     seen = tuple(ObservedListener(name, True, 60.0, edges) for name in ("a", "b"))
-    answer = await TrafficMemory(Supervisor(Worker(1, seen))).observed(60.0)
-    assert [len(one.edges) for one in answer] == [10_000, 10_000]
-    assert answer[0].left_out == sum(range(1, 5001))
-    assert len(CALLS.encode(EdgesPollCall("c1", 1, answer))) < CALL_BYTES_MAX
+    response = await TrafficMemory(Supervisor(Worker(1, seen))).observed(60.0)
+    assert [len(one.edges) for one in response] == [10_000, 10_000]
+    assert response[0].left_out == sum(range(1, 5001))
+    assert len(CALLS.encode(EdgesPollCall("c1", 1, response))) < CALL_BYTES_MAX
 
 
 async def test_an_agent_responds_to_queries_and_survives_failures(autojump_clock, nursery):
@@ -253,8 +253,8 @@ async def test_an_agent_responds_to_queries_and_survives_failures(autojump_clock
     reporter = EdgeReporter(polls, TrafficMemory(Supervisor()), Views(), signals, random.Random(1), node="c1")
     nursery.start_soon(reporter.run)
     await trio.sleep(5.0)
-    answers = [EdgesPollCall("c1", 3, ()), EdgesPollCall("c1", 4, reports=(TargetReport("c1", "web", "api", 7),))]
-    assert [replace(call, hold_s=POLL_S) for call in polls.calls] == [EdgesPollCall("c1")] * 3 + answers
+    responses = [EdgesPollCall("c1", 3, ()), EdgesPollCall("c1", 4, reports=(TargetReport("c1", "web", "api", 7),))]
+    assert [replace(call, hold_s=POLL_S) for call in polls.calls] == [EdgesPollCall("c1")] * 3 + responses
     assert all(300 <= call.hold_s <= 600 for call in polls.calls)
 
 
@@ -359,18 +359,18 @@ async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_
     nursery.start_soon(new_agent, "c2")
     nursery.start_soon(agent, board, "old", saw("api", 1), [])
     call = EdgesGatherCall(1.0, signals=SignalsAsked(60.0))
-    answers = []
+    responses = []
 
     async def page() -> None:
-        answers.append(await board.gather(call, lambda: ["c1", "c2", "old"]))
+        responses.append(await board.gather(call, lambda: ["c1", "c2", "old"]))
 
     async with trio.open_nursery() as pages:
         for _ in range(5):
             pages.start_soon(page)
     assert len(asked) == 2
-    assert answers[0].missing == ("old",)
-    assert (answers[0].listeners, answers[0].signals.edges[0].counts) == ((), Counts(120))
-    assert answers == [answers[0]] * 5
+    assert responses[0].missing == ("old",)
+    assert (responses[0].listeners, responses[0].signals.edges[0].counts) == ((), Counts(120))
+    assert responses == [responses[0]] * 5
     await trio.sleep(SIGNALS_S)
     await page()
     assert len(asked) == 4

@@ -111,10 +111,10 @@ def test_a_push_pull_reply_has_what_the_peer_lacks():
     ours = talk.node.stream_decoder().feed(talk.node.push_pull_request(join=True)).nodes
     assert {entry.name for entry in ours} == {"me", "b", "c", "d"}
     theirs = tuple(structs.replace(entry, incarnation=0) if entry.name == "c" else entry for entry in ours[:-1])
-    answer = talk.node.stream_decoder().feed(
+    response = talk.node.stream_decoder().feed(
         talk.node.receive_stream(PushPull(False, theirs, b""), "10.0.0.98", talk.now)
     )
-    assert {(entry.name, entry.incarnation) for entry in answer.nodes} == {("c", 1), ("d", 1)}
+    assert {(entry.name, entry.incarnation) for entry in response.nodes} == {("c", 1), ("d", 1)}
 
 
 def acquainted(peers_of_one: str, peers_of_other: str) -> tuple[Conversation, Conversation]:
@@ -129,9 +129,9 @@ def acquainted(peers_of_one: str, peers_of_other: str) -> tuple[Conversation, Co
 def exchange(asker: Conversation, peer: Conversation) -> tuple[PushPull, PushPull]:
     """One push-pull between two nodes; what each said."""
     request = peer.node.stream_decoder().feed(asker.node.push_pull_request(join=False))
-    answer = asker.node.stream_decoder().feed(peer.node.receive_stream(request, "10.0.0.1", peer.now))
-    asker.node.receive_push_pull_reply(answer, "10.0.0.2", asker.now)
-    return request, answer
+    response = asker.node.stream_decoder().feed(peer.node.receive_stream(request, "10.0.0.1", peer.now))
+    asker.node.receive_push_pull_reply(response, "10.0.0.2", asker.now)
+    return request, response
 
 
 def test_peers_that_agree_exchange_digests_and_occasionally_the_whole_state():

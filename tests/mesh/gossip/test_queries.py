@@ -7,7 +7,7 @@ import pytest
 
 from mesh.errors import InvalidRequest, LimitExceeded
 from mesh.gossip.events import QueryReceived
-from mesh.gossip.internal_queries import InternalQueries, KeyAnswer, encode_key_request, holders, keep_nowhere
+from mesh.gossip.internal_queries import InternalQueries, KeyResponse, encode_key_request, holders, keep_nowhere
 from mesh.gossip.keyring import Keyring
 from mesh.gossip.members import Member
 from mesh.gossip.outputs import QueryAnswered, QueryEnded
@@ -111,12 +111,12 @@ def test_members_stay_connected_during_a_key_rotation():
         world.run_for(4)
         told = answers(hosts[0], identity)
         assert len(told) == 5
-        assert all(KeyAnswer.decode(answer) == KeyAnswer(succeeded=True) for answer in told.values())
+        assert all(KeyResponse.decode(response) == KeyResponse(succeeded=True) for response in told.values())
     listed = ask(world, hosts[3], "_serf_list-keys", encode_key_request(b""))
     world.run_for(4)
     new = base64.b64encode(NEW_KEY).decode()
-    assert {KeyAnswer.decode(answer) for answer in answers(hosts[3], listed).values()} == {
-        KeyAnswer(succeeded=True, keys=(new,), primary=new)
+    assert {KeyResponse.decode(response) for response in answers(hosts[3], listed).values()} == {
+        KeyResponse(succeeded=True, keys=(new,), primary=new)
     }
     assert world.deaths() == []
 
@@ -135,12 +135,12 @@ def test_members_stay_connected_during_a_key_rotation():
 def test_keys_that_cannot_be_changed_leave_the_ring_as_it_was(keys, action, payload, reason):
     world, hosts = pool(1, seed=6, keys=keys)
     identity = ask(world, hosts[0], f"_serf_{action}", payload)
-    answer = KeyAnswer.decode(answers(hosts[0], identity)["n0"])
-    assert not answer.succeeded
-    assert reason in answer.text
+    response = KeyResponse.decode(answers(hosts[0], identity)["n0"])
+    assert not response.succeeded
+    assert reason in response.text
     if keys:
         listed = answers(hosts[0], ask(world, hosts[0], "_serf_list-keys", encode_key_request(b"")))["n0"]
-        assert KeyAnswer.decode(listed).keys == (base64.b64encode(KEY).decode(),)
+        assert KeyResponse.decode(listed).keys == (base64.b64encode(KEY).decode(),)
 
 
 def test_a_key_that_cannot_be_stored_is_an_error_for_the_requester():
@@ -152,9 +152,9 @@ def test_a_key_that_cannot_be_stored_is_an_error_for_the_requester():
 
     queries = InternalQueries(None, Keyring((KEY,), lambda: bytes(12)), keep)
     told = [queries.answer(action, encode_key_request(NEW_KEY)) for action in ("install-key", "use-key")]
-    assert [KeyAnswer.decode(answer) for answer in told] == [
-        KeyAnswer(succeeded=True),
-        KeyAnswer(succeeded=False, text="the disk is full"),
+    assert [KeyResponse.decode(response) for response in told] == [
+        KeyResponse(succeeded=True),
+        KeyResponse(succeeded=False, text="the disk is full"),
     ]
     assert kept == [(KEY, NEW_KEY), (NEW_KEY, KEY)]
 
@@ -162,5 +162,5 @@ def test_a_key_that_cannot_be_stored_is_an_error_for_the_requester():
 def test_name_conflict_votes_are_counted_and_invalid_ones_ignored():
     member = Member("n1", "10.0.0.1", 8301, {}, "alive", 1, 5, 2, 2, 5, 4)
     layer = SimpleNamespace(member=lambda name: member, local_name="n0")
-    answer = InternalQueries(layer, None, keep_nowhere).answer("conflict", b"n1")
-    assert holders([answer, b"", answer, b"\x08\xc1"]) == {("10.0.0.1", 8301): 2}
+    response = InternalQueries(layer, None, keep_nowhere).answer("conflict", b"n1")
+    assert holders([response, b"", response, b"\x08\xc1"]) == {("10.0.0.1", 8301): 2}

@@ -145,9 +145,9 @@ def test_the_authorized_path_is_the_forwarded_path_and_parses_the_same_again(pie
 def test_the_receiver_responds_with_the_redirect():
     connection = ServerConnection(PathPolicy(escaped_slashes="redirect"))
     (rejected,) = connection.receive_data(b"GET /a%2Fb?c=%2F HTTP/1.1\r\nHost: a\r\n\r\n")
-    answer = connection.reject(rejected)
-    assert answer.startswith(b"HTTP/1.1 307 Temporary Redirect\r\n")
-    assert b"\r\nlocation: /a/b?c=%2F\r\n" in answer
+    response = connection.reject(rejected)
+    assert response.startswith(b"HTTP/1.1 307 Temporary Redirect\r\n")
+    assert b"\r\nlocation: /a/b?c=%2F\r\n" in response
 
 
 @given(st.lists(st.sampled_from(["a", "b", ".", "..", "c"]), max_size=8))

@@ -101,9 +101,9 @@ def test_invalid_requests_are_rejected(data, status):
     assert events[-1].status == status
     assert connection.closed
     assert connection.receive_data(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n") == []  # never the next request
-    answer = connection.reject(events[-1])
-    assert answer.startswith(b"HTTP/1.1 %d " % status)
-    assert b"\r\nconnection: close\r\n" in answer
+    response = connection.reject(events[-1])
+    assert response.startswith(b"HTTP/1.1 %d " % status)
+    assert b"\r\nconnection: close\r\n" in response
 
 
 @pytest.mark.parametrize(("data", "status"), [row[1:] for row in REFUSED], ids=[row[0] for row in REFUSED])

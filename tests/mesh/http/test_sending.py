@@ -35,8 +35,8 @@ def test_an_invalid_header_is_not_sent(header):
         with pytest.raises(ProtocolError):
             client.send_request(RequestHead(b"GET", b"/", None, b"a", (header,)))
     assert not server.must_close
-    answer = server.send_response(ResponseHead(500, (), 0), ASKED)  # nothing was changed by what failed
-    assert answer == b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"
+    response = server.send_response(ResponseHead(500, (), 0), ASKED)  # nothing was changed by what failed
+    assert response == b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"
     assert client.idle
     assert client.send_request(ASKED) == b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"
 
@@ -77,8 +77,8 @@ def test_an_invalid_status_is_not_sent(status):
 
 def test_statuses_have_their_reason_phrases():
     for status, line in ((410, b"410 Gone"), (412, b"412 Precondition Failed"), (299, b"299 ")):
-        answer = ServerConnection().send_response(ResponseHead(status, (), 0), ASKED)
-        assert answer.split(b"\r\n")[0] == b"HTTP/1.1 " + line
+        response = ServerConnection().send_response(ResponseHead(status, (), 0), ASKED)
+        assert response.split(b"\r\n")[0] == b"HTTP/1.1 " + line
 
 
 def test_the_cache_of_valid_lines_is_bounded():

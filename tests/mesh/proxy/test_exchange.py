@@ -61,9 +61,9 @@ def test_a_reused_channel_that_dies_early_is_replaced_once(method):
     sent = play.connects(reused=True)
     assert play.loses_channel() == ["drops channel 1", "asks for a channel"]
     assert play.connects(reused=True) == sent
-    dropped, answer, over = play.loses_channel()
+    dropped, response, over = play.loses_channel()
     assert (dropped, over) == ("drops channel 2", "is over")
-    assert answer.startswith("< HTTP/1.1 503 ")
+    assert response.startswith("< HTTP/1.1 503 ")
     assert play.exchange.flags == "UC"
 
 
@@ -74,9 +74,9 @@ def test_a_request_that_may_have_run_or_was_not_buffered_is_not_resent(body, sen
     play.connects(reused=True)
     play.sends(body[1:])
     play.has_sent_all()
-    dropped, answer, over = play.loses_channel()
+    dropped, response, over = play.loses_channel()
     assert (dropped, over) == ("drops channel 1", "is over")
-    assert answer.startswith("< HTTP/1.1 503 ")
+    assert response.startswith("< HTTP/1.1 503 ")
 
 
 def test_a_response_that_breaks_off_resets_the_caller():
@@ -101,10 +101,10 @@ def test_a_request_that_waits_too_long_gets_a_timeout_response():
     play = Play()
     play.begins()
     play.exchange.timed_out(TIMED_OUT)
-    gave_up, answer, over = play.since()
+    gave_up, response, over = play.since()
     assert (gave_up, over) == ("wants no channel any more", "is over")
-    assert answer.startswith("< HTTP/1.1 504 ")
-    assert answer.endswith("||upstream request timeout")
+    assert response.startswith("< HTTP/1.1 504 ")
+    assert response.endswith("||upstream request timeout")
     assert play.exchange.flags == "UT"
 
 
@@ -117,8 +117,10 @@ def test_upgrade_joins_both_sides_with_what_they_already_sent():
     play.begins()
     play.connects()
     channel = play.exchange.channel
-    (answer, _) = channel.codec.receive_data(b"HTTP/1.1 101 X\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nlate")
-    told, early, late = play.answers(answer)
+    (response, _) = channel.codec.receive_data(
+        b"HTTP/1.1 101 X\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nlate"
+    )
+    told, early, late = play.answers(response)
     assert told.startswith("< HTTP/1.1 101 ")
     assert (early, late) == ("> early", "< late")
     assert play.caller.relay is channel.relay is not None

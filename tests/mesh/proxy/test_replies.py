@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.proxy.replies import grpc_answer
+from mesh.proxy.replies import grpc_response
 
 
 @pytest.mark.parametrize(
@@ -13,7 +13,7 @@ from mesh.proxy.replies import grpc_answer
     ],
 )  # fmt: skip
 def test_grpc_statuses_and_messages_are_sent_in_headers(status, code):
-    head = grpc_answer(status, "é a%b\n".encode(), ((b"content-type", b"text/plain"), (b"x-a", b"1")))
+    head = grpc_response(status, "é a%b\n".encode(), ((b"content-type", b"text/plain"), (b"x-a", b"1")))
     assert (head.status, head.content_length) == (200, 0)
     assert head.headers == (
         (b"x-a", b"1"),

@@ -179,17 +179,17 @@ def test_targets_get_their_shares_and_none_without_weight():
 def test_redirect_locations_match_envoys(redirect, authority, target, forwarded_proto, location):
     headers = ((b"x-forwarded-proto", forwarded_proto.encode()),) if forwarded_proto else ()
     route = router(rule(redirect, PathMatch("prefix", "/p"))).route(request(target), "web")
-    answer = route.answer(request(target, authority=authority, headers=headers))
-    assert (answer.status, answer.headers, answer.body) == (301, ((b"location", location.encode()),), b"")
+    response = route.answer(request(target, authority=authority, headers=headers))
+    assert (response.status, response.headers, response.body) == (301, ((b"location", location.encode()),), b"")
     assert not route.targets
     assert not route.plain
 
 
 def test_direct_responses_are_local_replies():
     route = router(rule(DirectResponse(404, "gone", "text/html"))).constant
-    answer = route.answer(request())
-    assert (answer.status, answer.body, answer.headers) == (404, b"gone", ((b"content-type", b"text/html"),))
-    assert route.direct == answer
+    response = route.answer(request())
+    assert (response.status, response.body, response.headers) == (404, b"gone", ((b"content-type", b"text/html"),))
+    assert route.direct == response
 
 
 def test_conditions_on_the_caller_are_decided_by_the_listener_or_per_request():

@@ -66,11 +66,11 @@ def test_heartbeats_get_responses_while_the_disk_is_busy() -> None:
     world.propose(leader, b"x")
     world.run(0.005)
     assert world.hosts[follower].unfinished
-    answers: list[Message] = []
-    world.tampered = lambda sender, _, message: answers.append(message) or message if sender == follower else message
+    responses: list[Message] = []
+    world.tampered = lambda sender, _, message: responses.append(message) or message if sender == follower else message
     node = world.node(leader)
     world.deliver(leader, follower, HeartbeatRequest(node.term, 1, 0))
-    assert answers == [HeartbeatResponse(node.term, 1)]
+    assert responses == [HeartbeatResponse(node.term, 1)]
 
 
 def test_single_server_acknowledges_only_what_is_durable() -> None:

@@ -20,7 +20,7 @@ from mesh.model.command import (
     RestoreChunk,
     RestoreEnd,
 )
-from mesh.model.query import FindAclToken, GetAclMode, ListAcl, answer_codec
+from mesh.model.query import FindAclToken, GetAclMode, ListAcl, result_codec
 from mesh.raft.ready import SlowApply
 from mesh.state import snapshot
 from mesh.state.fsm import Fsm
@@ -81,7 +81,7 @@ def test_a_snapshot_holds_all_acl_state(history):
     assert other.state_hash() == fsm.state_hash()
     for query, one, same in zip(QUERIES, readings(fsm.store, QUERIES), readings(other.store, QUERIES), strict=True):
         assert one == same
-        assert answer_codec(query).decode(answer_codec(query).encode(one.value)) == one.value
+        assert result_codec(query).decode(result_codec(query).encode(one.value)) == one.value
 
 
 def test_names_and_secrets_are_unique():

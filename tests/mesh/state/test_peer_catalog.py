@@ -20,7 +20,7 @@ QUERIES = (
 @pytest.mark.parametrize("query", QUERIES)
 def test_a_peer_is_visible_to_services_and_to_readers_of_the_whole_catalog(query):
     store, asked = store_with(*PEERS), q.of_peer("east", query)
-    whole, codec = queries.run(store, asked).value, q.answer_codec(asked)
+    whole, codec = queries.run(store, asked).value, q.result_codec(asked)
     assert whole
     assert codec.decode(codec.encode(whole)) == whole
     assert Codec(q.Query).decode(Codec(q.Query).encode(asked)) == asked

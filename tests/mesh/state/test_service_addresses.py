@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServiceAddresses, TransparentProxy
 from mesh.model.command import ConfigEntrySet, Deregister, Register, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import ListVirtualIps, answer_codec
+from mesh.model.query import ListVirtualIps, result_codec
 from mesh.state.queries import run
 from mesh.state.store import Store
 
@@ -41,12 +41,12 @@ def test_addresses_follow_registrations_nodes_and_config_entries():
         store.apply(index, command, set())
         reading = run(store, QUERY)
         assert ([row.addresses for row in reading.value], reading.index) == ([expected], index)
-        assert answer_codec(QUERY).decode(answer_codec(QUERY).encode(reading.value)) == reading.value
+        assert result_codec(QUERY).decode(result_codec(QUERY).encode(reading.value)) == reading.value
 
 
 def test_the_response_of_an_older_server_has_no_addresses():
     store = Store()
     store.apply(1, VirtualIpsBegin(), set())
     store.apply(2, Register(Node("a", "10.0.0.1"), SIDECAR), set())
-    sent = answer_codec(ListVirtualIps()).encode(run(store, ListVirtualIps()).value)
-    assert [(row.service, row.addresses) for row in answer_codec(QUERY).decode(sent)] == [("db", None)]
+    sent = result_codec(ListVirtualIps()).encode(run(store, ListVirtualIps()).value)
+    assert [(row.service, row.addresses) for row in result_codec(QUERY).decode(sent)] == [("db", None)]

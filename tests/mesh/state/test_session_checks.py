@@ -69,8 +69,8 @@ def test_a_transaction_sees_session_checks_change() -> None:
     log.apply(Register(NODE, None, (ALIVE,)))
     log.apply(session("s1", checks=()))
     log.apply(session("s2", name="worker"))
-    answer = log.apply(Transaction((SessionOperation("delete", "s1"), KvOperation("lock", "key", session="s2"))))
-    assert isinstance(answer, Applied)
-    assert answer.transaction is not None
-    assert [error.position for error in answer.transaction.errors] == [1]
+    result = log.apply(Transaction((SessionOperation("delete", "s1"), KvOperation("lock", "key", session="s2"))))
+    assert isinstance(result, Applied)
+    assert result.transaction is not None
+    assert [error.position for error in result.transaction.errors] == [1]
     assert set(log.fsm.store.sessions.rows) == {"s1", "s2"}

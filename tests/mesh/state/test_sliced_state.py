@@ -168,11 +168,11 @@ def test_all_trees_of_a_read_only_transaction_belong_to_one_state_and_are_filter
     steps = queries.run_in_steps(log.store, query)
     next(steps)
     log.apply(KvDelete("big/6", recurse=True))
-    answer = finished(steps).value
-    assert [row.kv for row in answer.rows] == [*entries, log.store.kv.rows["big/1/1"], *entries]
+    result = finished(steps).value
+    assert [row.kv for row in result.rows] == [*entries, log.store.kv.rows["big/1/1"], *entries]
     rights = Rights([Rule("key", "big/1", is_prefix=True, level="read")])
-    kept, is_less = finished(sliced_answers.seen(log.store, rights, query, answer))
-    assert (kept, is_less) == (answers.seen(log.store, rights, query, answer), True)
+    kept, is_less = finished(sliced_answers.seen(log.store, rights, query, result))
+    assert (kept, is_less) == (answers.seen(log.store, rights, query, result), True)
 
 
 def test_a_transaction_that_fails_after_a_large_deletion_changes_nothing(saved):

@@ -46,7 +46,7 @@ from mesh.model.query import (
     ListServices,
     ListVirtualIps,
     MatchIntentions,
-    answer_codec,
+    result_codec,
 )
 from mesh.state import snapshot
 from mesh.state.fsm import Fsm
@@ -275,7 +275,7 @@ def test_results_survive_the_wire(history: list[Command]) -> None:
         fsm.apply(index, COMMAND_CODEC.encode(command))
     for query in QUERIES:
         value = run(fsm.store, query).value
-        assert answer_codec(query).decode(answer_codec(query).encode(value)) == value
+        assert result_codec(query).decode(result_codec(query).encode(value)) == value
 
 
 class NaiveKv:

@@ -161,7 +161,7 @@ def test_more_tokens_than_the_server_caches_cause_no_work_at_rest():
 
 
 def test_a_query_that_fails_unexpectedly_is_rejected_and_the_others_work(monkeypatch, caplog):
-    monkeypatch.setitem(queries._ANSWERERS, ListKv, lambda *_: 1 / 0)
+    monkeypatch.setitem(queries._HANDLERS, ListKv, lambda *_: 1 / 0)
     server = Server()
     client = Client(server, Topic(ListKv("")), Topic(GetKv("k")))
     publish(server, client)

@@ -61,10 +61,10 @@ def test_small_shares_and_large_weights_stay_in_proportion():
 def test_a_shift_keeps_the_other_settings_of_rules():
     edits = HeaderEdits(add=(("x-version", "1"),))
     action = Forward((WeightedTarget("v1.api", 1, request_headers=edits),), prefix_rewrite="/x")
-    answer = Rule(DirectResponse(204))
-    given = RouteTable((VirtualHost((Rule(action, name="a"), answer)),))
+    response = Rule(DirectResponse(204))
+    given = RouteTable((VirtualHost((Rule(action, name="a"), response)),))
     first, last = shifted(given, "api", {"api": Shift("v1", "v2", 50)}).hosts[0].rules
-    assert (first.name, first.action.prefix_rewrite, last) == ("a", "/x", answer)
+    assert (first.name, first.action.prefix_rewrite, last) == ("a", "/x", response)
     assert [one.request_headers for one in first.action.targets] == [edits, edits]
 
 

@@ -4,11 +4,11 @@ import trio
 
 from agent.rpc import RpcServer
 from agent.rpc.caller import UNKNOWN, Caller
-from agent.rpc.calls import CALLS, ApplyCall, ElsewhereCall, encode_answer
+from agent.rpc.calls import CALLS, ApplyCall, ElsewhereCall, encode_read_response
 from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Throttled
 from mesh.gossip.members import Member
 from mesh.model.command import RESULT_CODEC, Applied
-from mesh.model.query import Answer, GetKv, ReadMeta
+from mesh.model.query import GetKv, IndexedResult, ReadMeta
 
 
 def member(name: str, port: int = 8300, status: str = "alive", node_id: str = "", dc: str = "dc1") -> Member:
@@ -44,7 +44,7 @@ class FlakyServer:
                 raise LimitExceeded("too much")
         if isinstance(call, ApplyCall):
             return RESULT_CODEC.encode(Applied(7))
-        return encode_answer(GetKv("k"), Answer(None, ReadMeta(7)))
+        return encode_read_response(GetKv("k"), IndexedResult(None, ReadMeta(7)))
 
     async def run(self, *, task_status) -> None:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")

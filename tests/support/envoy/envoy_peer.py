@@ -28,16 +28,16 @@ def _answer(connection):
     """
     with connection, contextlib.suppress(OSError):
         while request := connection.recv(65536):
-            answer = request.lower().split(b"x-answer: ")[1].split(b"\r\n")[0].decode()
-            if answer == "reset":
+            response = request.lower().split(b"x-answer: ")[1].split(b"\r\n")[0].decode()
+            if response == "reset":
                 return
-            if answer == "garbage":
+            if response == "garbage":
                 connection.sendall(b"garbage\r\n\r\n")
                 return
-            if answer == "slow":
+            if response == "slow":
                 connection.recv(65536)
                 return
-            status, *headers = answer.split()
+            status, *headers = response.split()
             lines = [f"HTTP/1.1 {status} X", *(header.replace("=", ": ", 1) for header in headers)]
             if status != "204":
                 lines.append("content-length: 0")
@@ -111,8 +111,8 @@ class Peer:
 
     def counters(self, prefix):
         """Counters and gauges whose names begin so, by the rest of their names."""
-        answer = self.ask(f"/stats?format=json&filter=^{prefix}")
-        return {stat["name"].removeprefix(prefix): stat["value"] for stat in answer["stats"] if "name" in stat}
+        response = self.ask(f"/stats?format=json&filter=^{prefix}")
+        return {stat["name"].removeprefix(prefix): stat["value"] for stat in response["stats"] if "name" in stat}
 
 
 @contextlib.contextmanager

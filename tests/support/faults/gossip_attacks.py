@@ -112,8 +112,8 @@ class Victim:
             if isinstance(output, SendDatagram) and output.endpoint[0].startswith("10.0."):
                 for message in self.codec.open(output.data).messages:
                     if isinstance(message, Ping) and message.node in ("b", "c", "d", "g"):
-                        answer = self.codec.seal(encode(Ack(message.sequence)), checksum=False)
-                        self.node.receive_datagram(answer, output.endpoint, self.now)
+                        response = self.codec.seal(encode(Ack(message.sequence)), checksum=False)
+                        self.node.receive_datagram(response, output.endpoint, self.now)
 
 
 class Attacker:

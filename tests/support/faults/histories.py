@@ -73,12 +73,12 @@ class HistoryClient(threading.Thread):
     def _get(self, key: str) -> tuple[str | None, int] | None:
         """The value and its index, which stands for it in a compare-and-set; None when there was no answer."""
         called = time.monotonic()
-        answer = self._request("GET", f"/v1/kv/{key}{self._rng.choice(('', '?consistent'))}", None)
-        if answer is None or answer[0] not in (200, 404):
+        response = self._request("GET", f"/v1/kv/{key}{self._rng.choice(('', '?consistent'))}", None)
+        if response is None or response[0] not in (200, 404):
             return None
         found: tuple[str | None, int] = (None, 0)
-        if answer[0] == 200:
-            row = json.loads(answer[1])[0]
+        if response[0] == 200:
+            row = json.loads(response[1])[0]
             found = (base64.b64decode(row["Value"]).decode(), row["ModifyIndex"])
         self.history.append(Operation(key, "get", called, time.monotonic(), result=found[0]))
         return found
@@ -86,11 +86,11 @@ class HistoryClient(threading.Thread):
     def _write(self, operation: Operation, query: str = "") -> bool:
         """Whether it was acknowledged. Any other answer leaves open whether it was, or will be, written."""
         method, body = ("DELETE", None) if operation.value is None else ("PUT", str(operation.value).encode())
-        answer = self._request(method, f"/v1/kv/{operation.key}{query}", body)
-        if answer is None:
+        response = self._request(method, f"/v1/kv/{operation.key}{query}", body)
+        if response is None:
             return False
-        is_done = answer == (200, b"true")
-        if is_done or (operation.kind == "cas" and answer == (200, b"false")):
+        is_done = response == (200, b"true")
+        if is_done or (operation.kind == "cas" and response == (200, b"false")):
             operation = replace(operation, returned=time.monotonic(), result=is_done)
         self.history.append(operation)
         return is_done

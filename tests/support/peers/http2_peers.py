@@ -111,29 +111,29 @@ class Client(Http2Peer):
     def events(self):
         events = super().events()
         for event in events:
-            answer = self.answers.get(getattr(event, "stream_id", None))
+            response = self.answers.get(getattr(event, "stream_id", None))
             if isinstance(event, h2.events.ResponseReceived):
-                answer.headers = dict(event.headers)
-                answer.status = int(answer.headers[b":status"])
+                response.headers = dict(event.headers)
+                response.status = int(response.headers[b":status"])
             elif isinstance(event, h2.events.InformationalResponseReceived):
-                answer.informational.append(dict(event.headers)[b":status"])
+                response.informational.append(dict(event.headers)[b":status"])
             elif isinstance(event, h2.events.DataReceived):
-                answer.body += event.data
+                response.body += event.data
             elif isinstance(event, h2.events.TrailersReceived):
-                answer.trailers = dict(event.headers)
+                response.trailers = dict(event.headers)
             elif isinstance(event, h2.events.StreamEnded):
-                answer.ended = True
-            elif isinstance(event, h2.events.StreamReset) and not answer.ended:
-                answer.reset = event.error_code
+                response.ended = True
+            elif isinstance(event, h2.events.StreamReset) and not response.ended:
+                response.reset = event.error_code
         return events
 
     def answer(self, number):
         """The whole answer to a request."""
-        answer = self.answers[number]
-        while not (answer.ended or answer.reset is not None):
+        response = self.answers[number]
+        while not (response.ended or response.reset is not None):
             assert not self.closed, "the connection ended before the answer"
             self.events()
-        return answer
+        return response
 
 
 def joined(fields):

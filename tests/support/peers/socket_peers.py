@@ -149,10 +149,10 @@ class Application:
     def _answer(self, connection):
         peer = Peer(connection)
         connection.settimeout(None)
-        answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(self._name), self._name)
+        response = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(self._name), self._name)
         while True:
             peer.read_message()
-            peer.send(answer)
+            peer.send(response)
 
     def _greet(self, connection):
         connection.sendall(self._name)

@@ -50,7 +50,7 @@ from agent.rpc.calls import (
     ReplicationReport,
     ResolvedToken,
     ResolveTokenCall,
-    StatusAnswer,
+    StatusResponse,
 )
 from agent.state.guard import Judge
 from agent.system.cluster_time import ClusterTime
@@ -89,9 +89,9 @@ async def no_journal() -> Journal:
     return Journal()
 
 
-async def no_status() -> StatusAnswer:
+async def no_status() -> StatusResponse:
     await trio.lowlevel.checkpoint()
-    return StatusAnswer("", ())
+    return StatusResponse("", ())
 
 
 def authority_of(backend: MemoryBackend, runtime: Runtime) -> CertificateAuthority:

@@ -9,7 +9,7 @@ from agent.system.runtime import Runtime
 from mesh.errors import MeshError, NoLeader, Refused, UnknownDatacenter, Unreachable
 from mesh.model.ca import CaConfig, IssuedLeaf
 from mesh.model.command import COMMAND_CODEC, Command, CommandResult
-from mesh.model.query import Answer, AnswerT, Asks, ReadMeta, ReadOptions
+from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadMeta, ReadOptions
 from mesh.model.session import Session
 from mesh.state import queries
 from mesh.state.fsm import Fsm
@@ -61,7 +61,7 @@ class MemoryBackend:
         self.registry.notify(self.fsm.take_changes())
         return result
 
-    async def read(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT]:
+    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         await trio.lowlevel.checkpoint()
         self.options.append(options)
         until = trio.current_time() + options.wait_s
@@ -69,7 +69,7 @@ class MemoryBackend:
             self._check()
             reading = queries.run(self.fsm.store, query)
             if not options.min_index or reading.index > options.min_index or trio.current_time() >= until:
-                return Answer(reading.value, ReadMeta(reading.index))
+                return IndexedResult(reading.value, ReadMeta(reading.index))
             event = trio.Event()
             with self.registry.register(reading.watch_keys, event.set), trio.move_on_at(until):
                 await event.wait()
@@ -90,7 +90,7 @@ class MemoryBackend:
             return None
         return self.registry.register(reading.watch_keys, wake).close
 
-    def read_at_once(self, query: Asks[AnswerT], options: ReadOptions) -> Answer[AnswerT] | None:
+    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         return None
 
     async def renew_session(self, session_id: str) -> Session | None:
