@@ -176,7 +176,7 @@ class Agent:
         self._is_built = trio.Event()  # set once every reloadable component exists
         self.metrics = Metrics(runtime.unix_time_s, _metric_names(config.telemetry))
         self.metrics.gauge("mesh.reload.failed", lambda: float(bool(self._reload_error)))
-        self._stop_asked = trio.Event()
+        self._stop_requested = trio.Event()
         self._has_left = False
         self._rejoins = False  # keep the peer list after a graceful leave, to rejoin at the next start
         self._is_leaving = False
@@ -208,7 +208,7 @@ class Agent:
                 self._scope = nursery.cancel_scope
                 nursery.start_soon(self._obey, signals)
                 nursery.start_soon(self._report_start)
-                probes = Probes(self._running, lambda: self._is_leaving or self._stop_asked.is_set())
+                probes = Probes(self._running, lambda: self._is_leaving or self._stop_requested.is_set())
                 probe_server = probes.server(self._config, self._runtime)
                 await probe_server.listen()
                 nursery.start_soon(probe_server.run)
@@ -315,7 +315,7 @@ class Agent:
             nursery.start_soon(serve_reloads, self.reload)
             for joining in self._joining:
                 await joining.start(nursery)
-            is_over = self._stop_asked.is_set
+            is_over = self._stop_requested.is_set
             _log_notices(config)
             if not config.disable_remote_exec:
                 _LOG.warning(
@@ -333,7 +333,7 @@ class Agent:
                 pems = dict.fromkeys(Path(one) for each in files for one in each if one)
                 nursery.start_soon(follow_files, (*config.sources, *pems), self._reload_or_log)
             self._is_serving = True
-            await self._stop_asked.wait()
+            await self._stop_requested.wait()
             self._starting.cancel()
             notify_systemd("STOPPING=1")
             await self._cluster.retire()
@@ -394,7 +394,7 @@ class Agent:
             self._is_leaving = True
             # Use the agent's nursery, so that a disconnecting API client cannot cancel the leave halfway.
             self._nursery.start_soon(self._leave)
-        await self._stop_asked.wait()
+        await self._stop_requested.wait()
 
     async def _leave(self) -> None:
         _LOG.info("leaving the cluster")
@@ -405,7 +405,7 @@ class Agent:
         for joining in () if self._rejoins else self._joining:
             joining.forget()
         self._has_left = True
-        self._stop_asked.set()
+        self._stop_requested.set()
 
     async def _obey(self, signals: AsyncIterator[signal.Signals]) -> None:
         """Handle stop signals: shut down cleanly on the first, and immediately on the second."""
@@ -418,7 +418,7 @@ class Agent:
             if graceful and self._nursery is not None:
                 nursery.start_soon(self.leave)
             else:
-                self._stop_asked.set()
+                self._stop_requested.set()
             second = await anext(signals)
             _LOG.warning("caught signal: %s again; stopping immediately", second.name)
             self._scope.cancel()

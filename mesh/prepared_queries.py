@@ -9,14 +9,14 @@ from mesh.errors import MeshError
 from mesh.model.check import ServiceHealth
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
 from mesh.model.query import FindAddress, ListServiceHealth, OrderByDistance, ResolvePreparedQuery, of_peer
-from mesh.model.steps import AskDatacenters, Steps, ask, elsewhere
+from mesh.model.steps import DatacentersQuery, Steps, elsewhere, yield_query
 from mesh.names import fold
 
 NEAR_AGENT, NEAR_ADDRESS = "_agent", "_ip"
 _FRONT_ROWS = 10  # the `near` node is moved to the front if it is among this many first results
 
 
-class Asker(msgspec.Struct, frozen=True):
+class QueryOrigin(msgspec.Struct, frozen=True):
     """The origin of a prepared query, used to sort the results by distance.
 
     `agent_node` is the node name of the agent that received the query. `address` is the client's IP address.
@@ -40,7 +40,7 @@ class Found(msgspec.Struct, frozen=True):
 
 
 def execute(
-    name: str, asker: Asker, rng: random.Random, *, near: str = "", connect: bool = False, limit: int = 0
+    name: str, asker: QueryOrigin, rng: random.Random, *, near: str = "", connect: bool = False, limit: int = 0
 ) -> Steps[Found | None]:
     """Run the prepared query whose ID or name is `name`. Return None if it does not exist.
 
@@ -48,7 +48,7 @@ def execute(
     true, only mesh-capable instances are returned. A `limit` of 0 means no limit. If there is no local instance, the
     failover targets are tried in order.
     """
-    query = yield from ask(ResolvePreparedQuery(name))
+    query = yield from yield_query(ResolvePreparedQuery(name))
     if query is None:
         return None
     wanted = query.service
@@ -61,11 +61,11 @@ def execute(
     if source == NEAR_AGENT:
         source = asker.agent_node
     elif source == NEAR_ADDRESS:
-        holder = (yield from ask(FindAddress(asker.address))) if asker.address else None
+        holder = (yield from yield_query(FindAddress(asker.address))) if asker.address else None
         source = holder.node if holder is not None else ""
     if source:
         nodes = tuple(dict.fromkeys(row.node.node for row in rows))
-        order = {node: place for place, node in enumerate((yield from ask(OrderByDistance(nodes, source))))}
+        order = {node: place for place, node in enumerate((yield from yield_query(OrderByDistance(nodes, source))))}
         rows.sort(key=lambda row: order[row.node.node])
         _bring_forward(rows, fold(source))
     return Found(query, tuple(rows[:limit] if limit > 0 else rows))
@@ -80,7 +80,7 @@ class _Instances(msgspec.Struct, frozen=True, kw_only=True):
         """Return the instances that match the query, in random order: the local ones, or those of a peer."""
         wanted = self.wanted
         query = ListServiceHealth(wanted.service, node_meta=wanted.node_meta, connect=self.connect)
-        found = yield from ask(of_peer(peer, query))
+        found = yield from yield_query(of_peer(peer, query))
         # A peer with a mesh gateway exports no addresses, so only sidecars can reach its instances.
         rows = [row for row in found if _matches(row, wanted) and (not peer or row.service.address)]
         self.rng.shuffle(rows)
@@ -94,7 +94,7 @@ def _fail_over(failover: Failover, instances: _Instances) -> Steps[tuple[list[Se
     """
     order = [target for target in failover.targets if target.datacenter or target.peer]
     if not order and (failover.nearest_n or failover.datacenters):
-        _, *others = yield from ask(AskDatacenters())
+        _, *others = yield from yield_query(DatacentersQuery())
         names = dict.fromkeys((*others[: failover.nearest_n], *failover.datacenters))
         order = [FailoverTarget(datacenter=name) for name in names if name in others]
     for failovers, target in enumerate(order, start=1):

@@ -63,7 +63,7 @@ class ClientResolver:
         self._index = 0  # of the latest ACL change received
         self._hears = False
         self._kept: dict[str, Kept] = {}
-        self._asking: dict[str, trio.Event] = {}
+        self._pending: dict[str, trio.Event] = {}
         self.changes: Subscribers[[]] = Subscribers()
         """Notified when the rights of any token may have changed."""
 
@@ -96,18 +96,18 @@ class ClientResolver:
                 "no server has said yet which ACL mode the cluster uses; try again", code=Code.ACL_MODE_UNKNOWN
             )
         secret = secret or ANONYMOUS_SECRET
-        while (found := self.known(secret)) is None and (asking := self._asking.get(secret)) is not None:
-            await asking.wait()
+        while (found := self.known(secret)) is None and (in_flight := self._pending.get(secret)) is not None:
+            await in_flight.wait()
         if found is not None:
             return found
-        self._asking[secret] = asked = trio.Event()
+        self._pending[secret] = pending = trio.Event()
         try:
-            return await self._ask(secret)
+            return await self._fetch(secret)
         finally:
-            del self._asking[secret]
-            asked.set()
+            del self._pending[secret]
+            pending.set()
 
-    async def _ask(self, secret: str) -> Rights:
+    async def _fetch(self, secret: str) -> Rights:
         kept = self._kept.get(secret)
         try:
             response = await self._servers.ask(ResolveTokenCall(secret, self._index))

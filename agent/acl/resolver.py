@@ -108,7 +108,7 @@ class ServerResolver:
         self._first = first
         self._datacenter = datacenter
         self._unix_time_s = time.unix_time_s
-        self._ask = ask
+        self._call = ask
         self._kept: dict[str, Kept] = {}
         self._table = store.acl
 
@@ -154,7 +154,7 @@ class ServerResolver:
     async def rights(self, secret: str) -> Rights:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         found = self.known(secret)
-        return Kept.made(await self._ask(ResolveTokenCall(secret)), None).rights if found is None else found
+        return Kept.made(await self._call(ResolveTokenCall(secret)), None).rights if found is None else found
 
     def can_answer(self, call: ResolveTokenCall) -> bool:
         """Return True if this server can resolve the requested ACL token without asking the leader.

@@ -178,8 +178,8 @@ class _Session:
 
 
 def _suggestion(acme: client.ClientV2, chain_pem: str) -> Suggested:
-    renew_at, ask_at = acme.renewal_time(chain_pem.encode())
-    return Suggested(renew_at.timestamp() if renew_at else 0.0, ask_at.timestamp() - time.time())
+    renew_at, check_at = acme.renewal_time(chain_pem.encode())
+    return Suggested(renew_at.timestamp() if renew_at else 0.0, check_at.timestamp() - time.time())
 
 
 def _renewal_id(chain_pem: str) -> str:

@@ -92,9 +92,9 @@ def _describe_service(service: str, config: EffectiveConfig, datacenter: str) ->
     rules = [rule for host in chain.routes.hosts for rule in host.rules]
     for rule in rules:
         everything = "every other request" if len(rules) > 1 else "every request"
-        asked = " or ".join(map(match_in_words, rule.matches)) or everything
+        match_text = " or ".join(map(match_in_words, rule.matches)) or everything
         ports = _ports((*(rule.action.targets if isinstance(rule.action, Forward) else ()), *rule.side_targets))
-        yield f"{asked}: {'; '.join((action_in_words(rule), *ports, *extras_in_words(rule)))}"
+        yield f"{match_text}: {'; '.join((action_in_words(rule), *ports, *extras_in_words(rule)))}"
     if not rules:
         yield f"every request: to {shown(chain.target.name)}"
     for tcp in chain.tcp_routes:

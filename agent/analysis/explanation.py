@@ -355,14 +355,14 @@ async def _compile(
             return config, chain
 
 
-def _choose_route(asked: ExplainedRequest, listener: ListenerConfig, called: CalledPort) -> RouteChoice:
+def _choose_route(request: ExplainedRequest, listener: ListenerConfig, called: CalledPort) -> RouteChoice:
     sidecar = ListenerRoutes(listener)
-    head = asked.head
+    head = request.head
     try:
         if is_http_like(called.protocol):
             choice = sidecar.route_request(head)
         else:
-            choice = sidecar.route_connection(asked.server_name, asked.sent)
+            choice = sidecar.route_connection(request.server_name, request.sent)
     except ConfigError as error:
         raise InvalidRequest(str(error)) from None
     if not called.exists:
@@ -371,20 +371,25 @@ def _choose_route(asked: ExplainedRequest, listener: ListenerConfig, called: Cal
 
 
 def _explain_external(
-    asked: ExplainedRequest, caller: Caller, host: ExternalHost, here: Surroundings, facts: UpstreamFacts, calls: Calls
+    request: ExplainedRequest,
+    caller: Caller,
+    host: ExternalHost,
+    here: Surroundings,
+    facts: UpstreamFacts,
+    calls: Calls,
 ) -> Explanation:
     """Explain a call to a ServiceEntry host, which the caller's own sidecar routes and authorizes."""
     assert here.egress is not None
     renderer = ExternalListeners(here, {fold(host.label): facts}, [])
     rendered = renderer.listener(host, Upstream(host.name), "", host.outside.port)
-    listener = config_of(rendered, asked.caller, here.egress.labels.pairs)
+    listener = config_of(rendered, request.caller, here.egress.labels.pairs)
     sidecar, is_http = ListenerRoutes(listener), listener.protocol == "http"
     if is_http:
-        choice = sidecar.route_request(asked.head)
+        choice = sidecar.route_request(request.head)
     else:
-        choice = sidecar.route_connection(asked.server_name or host.name, asked.sent)
-    relayed_name = "" if is_http else asked.server_name or (host.name if host.outside.protocol == "tls" else "")
-    admitted = host_admission(here.egress, host, listener, asked.head)
+        choice = sidecar.route_connection(request.server_name or host.name, request.sent)
+    relayed_name = "" if is_http else request.server_name or (host.name if host.outside.protocol == "tls" else "")
+    admitted = host_admission(here.egress, host, listener, request.head)
     routed = direct_admission(choice.shares, calls)
     if admitted.status == 200 and routed is not None and routed.status != 200:
         admitted = routed
@@ -408,7 +413,7 @@ def _explain_external(
         destinations,
         admitted,
         responses=choice.responses,
-        caller=asked.caller,
+        caller=request.caller,
         gateway_calls=tuple(_gateway_calls(choice, caller, facts.registered, relayed_name)),
     )
 

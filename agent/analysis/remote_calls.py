@@ -19,7 +19,7 @@ from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import MeshError, PermissionDenied
 from mesh.model.destinations import query_in, remote_label, split_label
-from mesh.model.query import Asks, GetIntentionDefault, ReadOptions, ResolvePreparedQuery
+from mesh.model.query import GetIntentionDefault, ReadOptions, ReadQuery, ResolvePreparedQuery
 from mesh.model.remotes import Origin
 from mesh.model.wan_addresses import by_wan_addresses
 from mesh.names import fold
@@ -58,10 +58,10 @@ class RemoteCalls:
         self.inputs = RemoteInputs(datacenters_of(clusters))
         if any(one.origin.peer for one in clusters):
             imports = await self._backend.read(PEER_SERVICES, ReadOptions())
-            self.inputs = with_result(self.inputs, cast(Asks[object], PEER_SERVICES), imports.value)
+            self.inputs = with_result(self.inputs, cast(ReadQuery[object], PEER_SERVICES), imports.value)
             self._hides_imports = imports.meta.is_less
         if name := query_in(label):
-            query = cast(Asks[object], ResolvePreparedQuery(name))
+            query = cast(ReadQuery[object], ResolvePreparedQuery(name))
             inputs = with_result(self.inputs, query, (await self._backend.read(query, ReadOptions())).value)
             nearest = await self._backend.datacenters()
             self.inputs = RemoteInputs(inputs.datacenters, nearest, inputs.protocols, inputs.queries)
@@ -129,7 +129,7 @@ class RemoteCalls:
                     hops.append(remote_hops.network_hop(mode, own, unreachable))
                 by_label[group.label], decided = await self._decide(share, group, arrivals)
                 by_endpoint |= decided
-                fix = self._ask_there(group, arrivals.caller.name)
+                fix = self._remote_command_hint(group, arrivals.caller.name)
                 hops.append(remote_hops.authorization_hop(by_label[group.label].admission, fix))
             is_standby = active is not None and not any(one.healthy and one.priority == active for one in own)
             paths.append(RemotePath(group.label, tuple(hops), mode, is_standby))
@@ -149,7 +149,7 @@ class RemoteCalls:
         has_others = bool(self._located.instances[group.label])
         return [*hops, remote_hops.instances_hop(group, render.selected(group), has_others=has_others)]
 
-    def _ask_there(self, group: Instances, caller: str) -> str:
+    def _remote_command_hint(self, group: Instances, caller: str) -> str:
         own = Origin(peer="NAME") if group.is_peer else Origin(self._datacenter)
         command = f"mesh explain -from {remote_label(caller, own)} -to {group.service}"
         return f"run in the {group.origin}: {command}" + (" (NAME is its name for this cluster)" * group.is_peer)

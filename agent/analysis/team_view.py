@@ -8,7 +8,7 @@ from agent.state.backend import Backend
 from mesh.acl.rights import Rights
 from mesh.gateways.resource_access import may_manage, may_manage_service
 from mesh.model.config_entry import RESOURCE
-from mesh.model.query import Asks, IndexedResult, ListConfigEntries, QueryResultT, ReadOptions
+from mesh.model.query import IndexedResult, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
 from mesh.names import fold
 from mesh.resources.document import document_of
 from mesh.traffic.effective import Entries
@@ -21,7 +21,7 @@ class _WithResources:
         self._callers = callers
         self._agents_own = agents_own
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         is_unfiltered = cast(object, query) == _ALL_RESOURCES
         return await (self._agents_own if is_unfiltered else self._callers).read(query, options)
 

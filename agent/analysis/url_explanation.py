@@ -177,10 +177,10 @@ def _render(chain: Chain, located: Located, here: Surroundings) -> tuple[ChainTa
 
 
 async def _enter(
-    entry: Entry, url: Url, asked: ExplainedRequest, fetchable: Container[KeySource], caller: ServiceRef | None
+    entry: Entry, url: Url, request: ExplainedRequest, fetchable: Container[KeySource], caller: ServiceRef | None
 ) -> tuple[RequestHead, Admission]:
     """Return the request as the gateway's routes see it, and the gateway's own decision."""
-    head, chain, listener = asked.sent, entry.config, entry.listener
+    head, chain, listener = request.sent, entry.config, entry.listener
     if chain is None:
         return head, _rejected(403, f"no listener on port {listener.port} serves the name {url.host}")
     if entry.members[0].is_closed:
@@ -198,7 +198,7 @@ async def _enter(
             head.path = normalize_path(head.path, chain.http.path_policy)
             if edge is not None:
                 forwarded = ForwardedHeaders(edge.policy, edge.scheme, edge.port)
-                head = forwarded.sanitized(head, Peer(forwarded, asked.client or ANY_CLIENT))
+                head = forwarded.sanitized(head, Peer(forwarded, request.client or ANY_CLIENT))
         except PathRedirect as redirect:
             return head, _rejected(307, f"path normalization redirects to {redirect.path.decode()}")
         except ProtocolError as error:

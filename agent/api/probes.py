@@ -53,7 +53,7 @@ class _Elsewhere:
     """The cached result of a probe that has to query a server. Concurrent probes share one query."""
 
     def __init__(self) -> None:
-        self._asking = trio.Lock()
+        self._query_lock = trio.Lock()
         self._why_not = ""
         self._known_until = 0.0
 
@@ -62,7 +62,7 @@ class _Elsewhere:
 
         `ask` is the function that queries a server and returns that string. An error or a timeout counts as a failure.
         """
-        async with self._asking:
+        async with self._query_lock:
             if trio.current_time() >= self._known_until:
                 self._why_not = "no server responded"
                 with trio.move_on_after(TIMEOUT_S):

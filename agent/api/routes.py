@@ -95,7 +95,7 @@ from agent.system.runtime import Runtime
 from agent.telemetry.metrics import MergedMetrics, Metrics
 from mesh.acl.usage import Note
 from mesh.model.acl import Mode
-from mesh.signals.report import SignalsAsked
+from mesh.signals.report import MetricsRequest
 
 SIGNALS_SINCE_S = 1.0  # older agents treat a traffic metrics request as an edges request with this window
 
@@ -341,8 +341,8 @@ class Api:
         """Build the dashboard routes: overview, traffic and history."""
         journal = Shared(partial(journal_of, backend))
 
-        def signals(asked: SignalsAsked) -> Awaitable[EdgesGathered]:
-            return backend.ask(EdgesGatherCall(SIGNALS_SINCE_S, signals=asked))
+        def signals(requested: MetricsRequest) -> Awaitable[EdgesGathered]:
+            return backend.ask(EdgesGatherCall(SIGNALS_SINCE_S, signals=requested))
 
         remote_security = Shared(partial(security_of, backend))
 

@@ -197,11 +197,11 @@ class AgentCertificate:
                 now_s=self._unix_time_s(),
             )
         else:
-            chain_pem, trust = await self._ask(csr_der)
+            chain_pem, trust = await self._request_certificate(csr_der)
         self._port.change(shown=Shown(chain_pem, self._saved.key_pem, is_certified=True), trust=trust)
         _LOG.info("this agent has obtained a new certificate from the cluster's CA")
 
-    async def _ask(self, csr_der: bytes) -> tuple[str, AgentTrust]:
+    async def _request_certificate(self, csr_der: bytes) -> tuple[str, AgentTrust]:
         """Request a certificate from a server, and return it with the cluster's CA roots and revocations.
 
         Raises Refused if the request is denied or the server cannot be authenticated, and an RPC error if the call

@@ -7,7 +7,7 @@ import trio
 from agent.acl.client_resolver import ClientResolver
 from agent.cluster.base import GOSSIP_LEAVE_DEADLINE_S, Cluster
 from agent.cluster.cluster_pinning import ClusterPinning
-from agent.cluster.trust import AskedTrust
+from agent.cluster.trust import RemoteTrust
 from agent.config import AgentConfig
 from agent.config.values import Limits
 from agent.gossip.servers import client_tags
@@ -43,7 +43,7 @@ class ClientCluster(Cluster):
             retention_s=config.advertise_reconnect_timeout_s,
         )
         self.gossip = self._make_gossip(tags | self._tls_tags())
-        self._own_certificate = self._certificate(AskedTrust(self.servers, self._pool, node_id))
+        self._own_certificate = self._certificate(RemoteTrust(self.servers, self._pool, node_id))
         self._allegiance = ClusterPinning(self.servers, config.data_dir)
         self._rate = CallRate(config.limits.rpc_rate, config.limits.rpc_max_burst)
         subscriptions = SubscriptionClient(

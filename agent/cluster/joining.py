@@ -115,7 +115,7 @@ async def _join(
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.run)
         try:
-            outcome = await _ask(config, token, key, port, pool, server)
+            outcome = await _request_join(config, token, key, port, pool, server)
         except MeshError as error:  # re-raised below, so that the nursery does not wrap it in a group
             outcome = error
         nursery.cancel_scope.cancel()
@@ -124,7 +124,7 @@ async def _join(
     return outcome
 
 
-async def _ask(
+async def _request_join(
     config: AgentConfig,
     token: JoinText,
     key: ec.EllipticCurvePrivateKey,

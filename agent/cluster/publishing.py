@@ -19,7 +19,7 @@ from agent.subscriptions.server import SubscriptionServer
 from agent.telemetry import Metrics
 from mesh.acl.agents import ELSEWHERE
 from mesh.errors import MeshError, UnknownToken
-from mesh.model.query import Asks, GetCaRoots, IndexedResult, ReadMeta, ReadOptions
+from mesh.model.query import GetCaRoots, IndexedResult, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.slices import Sliced
 from mesh.raft.config import RaftConfig
 from mesh.state import queries
@@ -54,7 +54,7 @@ class GuardedState:
             raise MeshError("internal error; the server's log has the details") from error
 
     def _read(self, topic: Topic) -> Sliced[Result]:
-        query = cast(Asks[object], topic.query)
+        query = cast(ReadQuery[object], topic.query)
         rights = self._guard.known(_principal(topic.token), query)
         if rights is None:
             raise UnknownToken

@@ -85,7 +85,7 @@ class ServerTokens:
             store,
             own,
             time,
-            self._ask,
+            self._call,
             first=first_mode(config.acl),
             find=self.copies.find if other else None,
             is_caught_up=lambda: reads.is_caught_up,
@@ -137,7 +137,7 @@ class ServerTokens:
             else:
                 await self._watches.wait(queries.run(self._store, GetAclMode()).watch_keys, until=math.inf)
 
-    async def _ask(self, call: ResolveTokenCall) -> ResolvedToken:
+    async def _call(self, call: ResolveTokenCall) -> ResolvedToken:
         return await self._backend().ask(call)
 
     async def _verify(self) -> None:

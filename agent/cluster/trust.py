@@ -56,7 +56,7 @@ async def proves_server_role(port: PortTls, pool: RpcPool, server: ServerMember)
     return True
 
 
-class AskedTrust:
+class RemoteTrust:
     """A source of this agent's certificate and trusted CA roots that requests both from servers by RPC."""
 
     def __init__(self, servers: ServerList, pool: RpcPool, own_id: str) -> None:
@@ -70,10 +70,10 @@ class AskedTrust:
 
     def _certified(self) -> list[ServerMember]:
         preferred = self._servers.preferred()
-        found = [one for one in self._servers.all() if one.alive and one.tls == CERTIFIED and self._may_ask(one)]
+        found = [one for one in self._servers.all() if one.alive and one.tls == CERTIFIED and self._may_call(one)]
         return sorted((one for one in found if one.node_id != self._own_id), key=lambda one: one != preferred)
 
-    def _may_ask(self, server: ServerMember) -> bool:
+    def _may_call(self, server: ServerMember) -> bool:
         return self._servers.serves(server)
 
     async def ready(self) -> None:
@@ -81,7 +81,7 @@ class AskedTrust:
         while not self._certified():
             await self._servers.changed()
 
-    async def _ask(self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
+    async def _call_servers(self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
         """Send the RPC call to the live servers with a CA-signed certificate in turn, and return the first response.
 
         Raises the last error if no server responds.
@@ -97,7 +97,7 @@ class AskedTrust:
 
     async def join(self, call: JoinCall) -> JoinResponse:
         """Request a certificate for this agent from a server."""
-        return await self._ask(call, RPC_TIMEOUT_S)
+        return await self._call_servers(call, RPC_TIMEOUT_S)
 
     async def next(self, known: AgentTrust, until: float) -> AgentTrust | None:
         """Long-poll a server for trust settings (CA roots and revocations) newer than `known`, and return them.
@@ -106,13 +106,15 @@ class AskedTrust:
         """
         while trio.current_time() < until:
             await self.ready()
-            trust = await self._ask(TrustCall(known.index, known.cluster_id, HOLD_S_MAX), RPC_TIMEOUT_S + HOLD_S_MAX)
+            trust = await self._call_servers(
+                TrustCall(known.index, known.cluster_id, HOLD_S_MAX), RPC_TIMEOUT_S + HOLD_S_MAX
+            )
             if is_news(trust, known.index, known.cluster_id):
                 return trust
         return None
 
 
-class OwnTrust(AskedTrust):
+class OwnTrust(RemoteTrust):
     """A server's source of its certificate and trusted CA roots, which reads the server's own replicated state.
 
     While the server does not have the agent CA's key, it requests its certificate from another server.
@@ -154,8 +156,8 @@ class OwnTrust(AskedTrust):
             self._settings_changed.set()
             self._settings_changed = GatedEvent(WAKE_UPS)
 
-    def _may_ask(self, server: ServerMember) -> bool:
-        return not self._store.cluster_id or super()._may_ask(server)  # a new server belongs to no cluster yet
+    def _may_call(self, server: ServerMember) -> bool:
+        return not self._store.cluster_id or super()._may_call(server)  # a new server belongs to no cluster yet
 
     def authority(self) -> AgentRoot | None:
         """Return the agent CA's signing root with its private key, or None if this server does not have it."""

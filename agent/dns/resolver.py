@@ -25,10 +25,10 @@ from mesh.dns.message import (
     encode_reply,
 )
 from mesh.dns.records import SRV
-from mesh.dns.zone import AskRecursors, Zone
+from mesh.dns.zone import RecursorQuery, Zone
 from mesh.errors import MeshError
-from mesh.model.query import Asks, ReadMeta, ReadOptions
-from mesh.model.steps import AskOthers, Steps
+from mesh.model.query import ReadMeta, ReadOptions, ReadQuery
+from mesh.model.steps import NonLocalQuery, Steps
 
 _LOG = logging.getLogger("mesh.dns")
 
@@ -114,14 +114,14 @@ class Resolver:
         """
         steps, backend = self._steps(question), self._backend.on_behalf(self._token())
         try:
-            asked = next(steps)
-            while not isinstance(asked, AskOthers):
-                known = backend.read_at_once(asked, self._options)
+            query = next(steps)
+            while not isinstance(query, NonLocalQuery):
+                known = backend.read_at_once(query, self._options)
                 if known is None:
                     return None
                 self._note_hidden(question, known.meta)
                 backend = with_captured(backend, known.value)
-                asked = steps.send(known.value)
+                query = steps.send(known.value)
         except StopIteration as done:
             reply = cast(Reply | None, done.value)
             return None if reply is None else self._encoded(question, reply)
@@ -148,18 +148,18 @@ class Resolver:
             _LOG.exception("internal error in the lookup of %s; please report this bug", question.query.name)
         return encode_failure(question.query, SERVFAIL, recursion_available=bool(self._settings.recursors))
 
-    def _reader(self, question: Question) -> Callable[[Asks[object]], Awaitable[object]]:
+    def _reader(self, question: Question) -> Callable[[ReadQuery[object]], Awaitable[object]]:
         token = self._token()
         first = backend = self._backend.on_behalf(token)
 
-        async def read(asked: Asks[object]) -> object:
+        async def read(query: ReadQuery[object]) -> object:
             nonlocal backend
-            if isinstance(asked, AskRecursors):
-                return await self._recursors.addresses(asked.name)
-            if self._cache is not None and backend is first and not isinstance(asked, AskOthers):
-                answer, _ = await self._cache.read(asked, self._options, datacenter=self._zone.datacenter, token=token)
+            if isinstance(query, RecursorQuery):
+                return await self._recursors.addresses(query.name)
+            if self._cache is not None and backend is first and not isinstance(query, NonLocalQuery):
+                answer, _ = await self._cache.read(query, self._options, datacenter=self._zone.datacenter, token=token)
             else:
-                answer = await read_anywhere(backend, asked, self._options)
+                answer = await read_anywhere(backend, query, self._options)
             self._note_hidden(question, answer.meta)
             backend = with_captured(backend, answer.value)
             return answer.value

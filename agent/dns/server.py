@@ -37,7 +37,7 @@ _ANCILLARY_BYTES = socket.CMSG_SPACE(20)
 _Ancillary = tuple[int, int, bytes]
 
 
-class _Asker(NamedTuple):
+class _UdpClient(NamedTuple):
     """The client that sent a UDP query.
 
     `address` is the client's address. `ancillary` is the `sendmsg` control data that makes the response come from the
@@ -108,9 +108,9 @@ class DnsServer:
                 except OSError as error:  # a transient ICMP error for an earlier response, or out of memory
                     self._drop("receive", error.strerror or "receiving failed")
                     break
-                self._take(message, _Asker(client, _from_same_address(ancillary)), nursery)
+                self._take(message, _UdpClient(client, _from_same_address(ancillary)), nursery)
 
-    def _take(self, message: bytes, client: _Asker, nursery: trio.Nursery) -> None:
+    def _take(self, message: bytes, client: _UdpClient, nursery: trio.Nursery) -> None:
         begun = trio.current_time()
         try:
             question = self._resolver.question(message, client.address[0], tcp=False)
@@ -131,14 +131,14 @@ class DnsServer:
         else:
             self._drop("full", f"{self._waiting} queries are already waiting for servers (the limit)")
 
-    async def _answer_later(self, question: Question, client: _Asker, begun: float) -> None:
+    async def _answer_later(self, question: Question, client: _UdpClient, begun: float) -> None:
         try:
             self._send(await self._resolver.answer(question), client)
             self._time(question, begun)
         finally:
             self._waiting -= 1
 
-    def _send(self, answer: bytes, client: _Asker) -> None:
+    def _send(self, answer: bytes, client: _UdpClient) -> None:
         try:
             self._udp.sendmsg((answer,), client.ancillary, 0, client.address)
         except OSError as error:  # full buffer, port 0 or no route: treat it as packet loss

@@ -22,7 +22,7 @@ class ImportDemand:
 
     def __init__(self, registries: Sequence[WatchRegistry], ask: Callable[[WantImportsCall], Awaitable[None]]) -> None:
         self._registries = registries
-        self._ask = ask
+        self._call = ask
         self._wanted: dict[tuple[str, str], bool] = {}  # true if a watcher has registered since the last report
         self._grown = trio.Event()
         for registry in registries:
@@ -47,7 +47,7 @@ class ImportDemand:
             self._grown = trio.Event()
             self._wanted = {key: False for key, is_new in self._wanted.items() if is_new or self._is_watched(*key)}
             try:
-                await self._ask(WantImportsCall(tuple(self._wanted)))
+                await self._call(WantImportsCall(tuple(self._wanted)))
             except MeshError as error:
                 _LOG.debug("cannot ask the leader for the services of other datacenters: %s", error)
                 pause_s = RETRY_S

@@ -10,16 +10,16 @@ from agent.sidecars.registered import health_of
 from agent.sidecars.scopes import lookup_scopes
 from agent.system.turn import Turn
 from mesh.effective.config import EffectiveConfig
-from mesh.model.query import Asks, ListScopedEntries, ListServiceHealth
+from mesh.model.query import ListScopedEntries, ListServiceHealth, ReadQuery
 from mesh.model.scopes import MESH_WIDE, service_scope
 from mesh.proxyconfig.gateway_backends import Resolved
 
 _INLINED = "(inlined)"  # stands for the services whose routing rules are part of the gateway's routes
 
 
-def scope_queries(scopes: Iterable[str]) -> list[Asks[object]]:
+def scope_queries(scopes: Iterable[str]) -> list[ReadQuery[object]]:
     """Return the queries for these scopes, except for the mesh-wide one."""
-    return [cast(Asks[object], ListScopedEntries(name)) for name in dict.fromkeys(scopes) if name != MESH_WIDE]
+    return [cast(ReadQuery[object], ListScopedEntries(name)) for name in dict.fromkeys(scopes) if name != MESH_WIDE]
 
 
 class Backends:
@@ -52,8 +52,8 @@ class Backends:
         turn = Turn()
         for name in sorted(changed | arrived):
             others = targets[name].spellings
-            instances = (cast(Asks[object], health_of(service)) for service in (*targets[name].services, *others))
-            registered = (cast(Asks[object], ListServiceHealth(service)) for service in targets[name].registered)
+            instances = (cast(ReadQuery[object], health_of(service)) for service in (*targets[name].services, *others))
+            registered = (cast(ReadQuery[object], ListServiceHealth(service)) for service in targets[name].registered)
             scopes = scope_queries((*lookup_scopes(targets[name].lookups), *map(service_scope, others)))
             self._cluster.follow(self._prefix + name, (*scopes, *instances, *registered))
             await turn.share()

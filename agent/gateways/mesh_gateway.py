@@ -12,7 +12,7 @@ from agent.system.turn import Turn
 from mesh.model.catalog import VirtualIp
 from mesh.model.destinations import is_local
 from mesh.model.mesh_gateways import is_authorized
-from mesh.model.query import Asks, ListNodes, ListVirtualIps
+from mesh.model.query import ListNodes, ListVirtualIps, ReadQuery
 from mesh.model.remotes import GatewayAddress, instance_key
 from mesh.model.scopes import service_scope
 from mesh.names import fold
@@ -90,7 +90,9 @@ class MeshGatewaySource(GatewaySource):
             self._cluster.follow(self._users.pop(name), ())
         for name in sorted(names - self._users.keys()):
             user = self._users[name] = f"{self._key} {name}"
-            self._cluster.follow(user, (*scope_queries((service_scope(name),)), cast(Asks[object], health_of(name))))
+            self._cluster.follow(
+                user, (*scope_queries((service_scope(name),)), cast(ReadQuery[object], health_of(name)))
+            )
             await turn.share()
         self._listed = listed
 

@@ -39,7 +39,7 @@ from mesh.jwt.rules import KeySource
 from mesh.model.catalog import EDGE_KINDS, Service
 from mesh.model.destinations import is_local
 from mesh.model.owners import is_run_by_nomad
-from mesh.model.query import Asks, ListIntentions, ListServiceHealth
+from mesh.model.query import ListIntentions, ListServiceHealth, ReadQuery
 from mesh.model.scopes import GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
@@ -156,7 +156,7 @@ class GatewaySource(Source):
         self._certificates.settle()
         return as_proxy(registration.service, config)
 
-    def _follow_own(self, service: Service, queries: Iterable[Asks[Any]], *scopes: str) -> bool:
+    def _follow_own(self, service: Service, queries: Iterable[ReadQuery[Any]], *scopes: str) -> bool:
         """Follow the gateway's settings, and the given queries and scopes. Return whether all have arrived."""
         cluster = self._cluster
         assert service.proxy is not None
@@ -279,7 +279,7 @@ class EdgeSource(GatewaySource):
     def _follow_routes(self, service: Service) -> bool:
         """Follow the routes and the policies of the gateway itself. Return whether they have arrived."""
         calls = calls_of(service.service)  # for the backends that have no sidecar
-        queries: list[Asks[Any]] = [calls, REMOTE_CLUSTERS, MESH_GATEWAYS]
+        queries: list[ReadQuery[Any]] = [calls, REMOTE_CLUSTERS, MESH_GATEWAYS]
         if self._has_mesh_callers:  # any name under a wildcard host may have intentions
             queries.append(ListIntentions())
         if self._has_wildcard:

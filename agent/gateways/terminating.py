@@ -15,7 +15,7 @@ from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
-from mesh.model.query import Asks, GetCatalogSummary, ListServiceHealth
+from mesh.model.query import GetCatalogSummary, ListServiceHealth, ReadQuery
 from mesh.model.scopes import ANY_LABEL, GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
@@ -107,7 +107,8 @@ class TerminatingSource(GatewaySource):
             own = sidecar_scopes(sidecar, sidecar.proxy, (), cluster.chains)
             scopes = scope_queries(own if has_uniform_labels(rows) else (*own, ANY_LABEL))
             cluster.follow(
-                user, (*scopes, cast(Asks[object], instances), cast(Asks[object], intentions_of(link.service)))
+                user,
+                (*scopes, cast(ReadQuery[object], instances), cast(ReadQuery[object], intentions_of(link.service))),
             )
             self._certificates.assign(user, LeafKey(link.service, entitled))
         self._certificates.settle()

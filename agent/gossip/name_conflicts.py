@@ -45,13 +45,13 @@ class NameConflicts:
             await self._claimed.wait()
             await trio.sleep(SETTLE_S)
             try:
-                await self._ask()
+                await self._resolve_conflict()
             except MeshError as error:
                 _LOG.warning("cannot query the gossip pool about a node name conflict: %s", error)
             await trio.sleep(PAUSE_S)
             self._claimed = trio.Event()
 
-    async def _ask(self) -> None:
+    async def _resolve_conflict(self) -> None:
         own = self._gossip.local_member()
         others = sum(member.status == "alive" for member in self._gossip.members()) - 1
         found = await self._gossip.query("_serf_conflict", own.name.encode())

@@ -26,7 +26,7 @@ async def fetch_keys(source: KeySource) -> str:
     def fetch() -> bytes:
         if source.path:
             return _from_file(source.path)
-        return ask_address(
+        return request_url(
             source.url, timeout_s=source.timeout_s, trusted=source.trusted, trusted_path=source.trusted_path
         )
 
@@ -64,7 +64,7 @@ def _limited(data: bytes, address: str) -> bytes:
     return data
 
 
-def ask_address(
+def request_url(
     url: str, *, timeout_s: float, trusted: str = "", trusted_path: str = "", token: str = "", body: object = None
 ) -> bytes:
     """Send a GET request to `url`, or a JSON POST if `body` is given, and return the response body.

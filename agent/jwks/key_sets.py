@@ -90,7 +90,7 @@ class KeySets:
         backoff = Backoff(source.retry_s, source.retry_max_s, self._rng)
         with scope:
             while True:
-                asked_at = trio.current_time()
+                requested_at = trio.current_time()
                 try:
                     keys = await fetch_keys(source)
                 except Unreachable as error:
@@ -102,7 +102,7 @@ class KeySets:
                     pause_s = with_jitter(source.refresh_s, self._rng)
                 with trio.move_on_after(pause_s):
                     await self._hurried.wait()
-                    await trio.sleep_until(asked_at + HURRIED_S)
+                    await trio.sleep_until(requested_at + HURRIED_S)
 
     def _failed(self, source: KeySource, reason: str) -> None:
         if self._problems.get(source) != reason:

@@ -115,20 +115,20 @@ class Informer(Generic[ObjectT]):
         """Follow the API server until cancelled."""
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_LAST_S, random.Random(), steady_s=_RETRY_LAST_S)
         while True:
-            began_at, asked_s = trio.current_time(), 0.0
+            began_at, requested_s = trio.current_time(), 0.0
             try:
                 if not self._version:
                     await self._list()
                 await self._watch()
             except (ApiError, Unreachable, msgspec.DecodeError, RecursionError) as error:
-                status, asked_s = (
+                status, requested_s = (
                     (error.status, error.retry_after_s or 0.0) if isinstance(error, ApiError) else (0, 0.0)
                 )
                 if not isinstance(error, Unreachable) and status != 429:  # a list would add to the server's load
                     self._version = ""  # too old (410), or too new after a restore of etcd
                 if status != 410:
                     _LOG.warning("cannot watch %s: %s", self.kind.plural, error)
-            await trio.sleep(asked_s + backoff.fail(began_at))
+            await trio.sleep(requested_s + backoff.fail(began_at))
 
     async def _list(self) -> None:
         found: dict[Key, ObjectT] = {}

@@ -78,7 +78,7 @@ class IntentionDefaultKeeper:
             return wanted
         # Any holder of the gossip key can forge tags, so only the servers' own responses lift a deny.
         for peer in filter(None, peers):
-            if await self._ask(peer) != ServerSettings(peer.node_id, peer.intention_policy):
+            if await self._fetch_server_default(peer) != ServerSettings(peer.node_id, peer.intention_policy):
                 self._warn(
                     f"the default intention policy stays deny: server {peer.name} does not confirm the setting in its "
                     "gossip tags. Start or remove that server; if it is running, the tags may be forged"
@@ -86,7 +86,7 @@ class IntentionDefaultKeeper:
                 return stored
         return wanted
 
-    async def _ask(self, server: ServerMember) -> ServerSettings | None:
+    async def _fetch_server_default(self, server: ServerMember) -> ServerSettings | None:
         """Ask another server for its node ID and configured default intention policy. Return None if the call fails."""
         call = ServerSettingsCall()
         try:

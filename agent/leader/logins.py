@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 import trio
 from msgspec.structs import replace
 
-from agent.jwks.fetch import ask_address, fetch_keys, in_time
+from agent.jwks.fetch import fetch_keys, in_time, request_url
 from agent.rpc.calls import LoginCall, LogoutCall
 from mesh.acl.logins import (
     Identity,
@@ -32,7 +32,7 @@ from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Reject
 from mesh.state.store import Store
 from mesh.traffic.fields import Table
 
-ASKED_AGAIN_S = 300.0  # JWKS cache time; issuers publish a key hours before they use it
+REFETCH_S = 300.0  # JWKS cache time; issuers publish a key hours before they use it
 UNKNOWN_KEY_AGAIN_S = 5.0  # shorter cache time when a JWT has an unknown key, which may be new
 TIMEOUT_S = 5.0
 _SERVICE_NAME = "consul.hashicorp.com/service-name"
@@ -133,7 +133,7 @@ class Logins:
 
     async def _by_jwt(self, method: AclAuthMethod, bearer: str) -> Identity:
         config, now_s = jwt_method(method), self._unix_time_s()
-        keys = await self._keys_of(config, older_s=ASKED_AGAIN_S)
+        keys = await self._keys_of(config, older_s=REFETCH_S)
         try:
             token = verify(bearer.encode(), config.rule, _only(keys, config), now_s)
         except TokenRefused as error:
@@ -158,8 +158,8 @@ class Logins:
         if keys and trio.current_time() - at < older_s:
             return keys
         try:
-            asked = source if config.jwks_url else await discovered(source)
-            found = read_keys(await fetch_keys(asked))
+            key_source = source if config.jwks_url else await discovered(source)
+            found = read_keys(await fetch_keys(key_source))
         except Unreachable:
             if keys:
                 return keys
@@ -174,7 +174,7 @@ class Logins:
         host, own = kubernetes_url(config), config.text("ServiceAccountJWT")
 
         def ask(path: str, body: object = None) -> Table:
-            response = ask_address(
+            response = request_url(
                 f"{host}{path}", timeout_s=TIMEOUT_S, trusted=config.text("CACert"), token=own, body=body
             )
             try:
@@ -217,7 +217,7 @@ async def discovered(source: KeySource) -> KeySource:
     """
     url = f"{source.url.rstrip('/')}/.well-known/openid-configuration"
     data = await in_time(
-        lambda: ask_address(url, timeout_s=source.timeout_s, trusted=source.trusted), url, source.timeout_s
+        lambda: request_url(url, timeout_s=source.timeout_s, trusted=source.trusted), url, source.timeout_s
     )
     try:
         found = Table(json.loads(data), url).text("jwks_uri")

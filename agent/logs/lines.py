@@ -206,12 +206,12 @@ def tapped_log(level: int, *, as_json: bool) -> Iterator[LogTap]:
     logger = logging.getLogger("mesh")
     tap = LogTap(level, as_json=as_json)
     logger.addHandler(tap)
-    _ask_for_enough(logger)
+    _update_logger_level(logger)
     try:
         yield tap
     finally:
         logger.removeHandler(tap)
-        _ask_for_enough(logger)
+        _update_logger_level(logger)
 
 
 def change_level(level: str) -> None:
@@ -220,10 +220,10 @@ def change_level(level: str) -> None:
     for handler in logger.handlers:
         if isinstance(handler, _Handler):
             handler.setLevel(_LEVELS[level])
-    _ask_for_enough(logger)
+    _update_logger_level(logger)
 
 
-def _ask_for_enough(logger: logging.Logger) -> None:
+def _update_logger_level(logger: logging.Logger) -> None:
     """Set the logger's level to the lowest level of its handlers."""
     logger.setLevel(min((handler.level for handler in logger.handlers), default=logging.NOTSET))
 
@@ -271,7 +271,7 @@ def agent_log(
     for handler in handlers:
         handler.setLevel(_LEVELS[level])
         logger.addHandler(handler)
-    _ask_for_enough(logger)
+    _update_logger_level(logger)
     try:
         yield AgentLog(output, rotated)
     finally:

@@ -78,19 +78,19 @@ class RotatedFile:
         self._descriptor = -1
         self._bytes = 0
         self._since_s = 0.0
-        self._reopen_asked = False
+        self._reopen_requested = False
 
     def __str__(self) -> str:
         return f"{self._name} {self._path}"
 
     def reopen(self) -> None:
         """Reopen the file before the next write, in case another program has moved it."""
-        self._reopen_asked = True
+        self._reopen_requested = True
 
     def write(self, lines: Sequence[str]) -> None:
         """Append the lines to the log file. Before each line, rotate the file if it is at its size or age limit."""
-        if self._reopen_asked:
-            self._reopen_asked = False
+        if self._reopen_requested:
+            self._reopen_requested = False
             self.close()
         if self._descriptor < 0:
             self._open()

@@ -25,21 +25,21 @@ from mesh.model.command import Command, CommandResult
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import IntentionAction
 from mesh.model.query import (
-    Asks,
     IndexedResult,
     Query,
     QueryResultT,
     QueryResultT_co,
     ReadMeta,
     ReadOptions,
+    ReadQuery,
     result_codec,
 )
 from mesh.model.replication import Batch, Cursor, HiddenRestriction, Override, PlannedChange, ReplicationMode
 from mesh.model.session import Session
 from mesh.proxy.sync_status import NodeProxies, ProxySync
-from mesh.proxy.tap import TapAsked, Tapped
+from mesh.proxy.tap import Tapped, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.report import Signals, SignalsAsked
+from mesh.signals.report import MetricsRequest, Signals
 from mesh.traffic.credentials import CredentialRef
 from mesh.wire import Codec, encode
 
@@ -915,7 +915,7 @@ class StreamTimesCall(LeaderCall[dict[str, StreamTimes]], frozen=True, tag="peer
 # query as the response to those polls and merges the agents' results.
 
 
-class EdgesAsked(msgspec.Struct, frozen=True):
+class EdgesRequest(msgspec.Struct, frozen=True):
     """The leader's request for an agent's traffic data, sent as the response to the agent's long poll.
 
     `question` is the request's number. If it is 0, the leader needs nothing and the agent polls again.
@@ -929,12 +929,12 @@ class EdgesAsked(msgspec.Struct, frozen=True):
     question: int
     since_s: float
     towards: str = ""
-    signals: SignalsAsked | None = None
-    tap: TapAsked | None = None
+    signals: MetricsRequest | None = None
+    tap: TapRequest | None = None
     proxies: bool = False
 
 
-class EdgesPollCall(LeaderCall[EdgesAsked], frozen=True, tag="edges_poll"):
+class EdgesPollCall(LeaderCall[EdgesRequest], frozen=True, tag="edges_poll"):
     """An agent's long poll for the leader's next traffic query. It also carries the results of the previous query.
 
     The field `answers` is the number of the previous query, or 0 if there was none. Depending on that query, the
@@ -981,8 +981,8 @@ class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"
 
     since_s: float
     towards: str = ""
-    signals: SignalsAsked | None = None
-    tap: TapAsked | None = None
+    signals: MetricsRequest | None = None
+    tap: TapRequest | None = None
     proxies: bool = False
 
 
@@ -1056,7 +1056,7 @@ _READ_RESPONSES: Final[Codec[ReadResponse]] = Codec(ReadResponse)
 
 
 def encode_read(
-    query: Asks[QueryResultT],
+    query: ReadQuery[QueryResultT],
     options: ReadOptions,
     *,
     forwarded: bool,
@@ -1074,12 +1074,12 @@ def encode_read(
     return CALLS.encode(ReadCall(cast(Query, query), options, part, forwarded=forwarded).said_by(speaker))
 
 
-def encode_read_response(query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
+def encode_read_response(query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
     """Encode the result of `query` as an RPC response. Raises LimitExceeded if it exceeds 64 MiB."""
     return encode(ReadResponse(result_codec(query).encode(answer.value), answer.meta))
 
 
-def decode_read_response(query: Asks[QueryResultT], data: bytes) -> IndexedResult[QueryResultT]:
+def decode_read_response(query: ReadQuery[QueryResultT], data: bytes) -> IndexedResult[QueryResultT]:
     """Decode the RPC response `data` as the result of `query`. Raises ProtocolError if the response is invalid."""
     outer = _READ_RESPONSES.decode(data)
     return IndexedResult(result_codec(query).decode(outer.value), outer.meta)

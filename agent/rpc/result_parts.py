@@ -17,7 +17,7 @@ from agent.rpc.calls import Part, Principal, ReadResponse, encode_read_response
 from agent.system.shared_work import Expiring, SharedWork
 from agent.system.slices import in_a_slice, run_sliced
 from mesh.errors import LimitExceeded, NotFound, ProtocolError
-from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadMeta, result_codec
+from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadQuery, result_codec
 from mesh.model.slices import Sliced, batches, fits_one_step
 from mesh.model.transaction import ResultRow, TransactionAnswer
 from mesh.wire import WIRE_BYTES_MAX, Codec, encode
@@ -73,7 +73,9 @@ class ResultSender:
         self._held: Expiring[_Held] = Expiring(kept_s=HELD_S, size_max=HELD_ROWS_MAX)  # by result ID and by `id(rows)`
         self._parts: SharedWork[tuple[bytes, int]] = SharedWork(lambda part: len(part[0]), _ENCODED_BYTES_MAX)
 
-    async def first(self, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT], *, in_parts: bool) -> bytes:
+    async def first(
+        self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT], *, in_parts: bool
+    ) -> bytes:
         """Return the RPC response for a result: its first part, or all of it unless `in_parts` is true.
 
         Raises LimitExceeded if a response would exceed 64 MiB.
@@ -127,7 +129,7 @@ class ResultReceiver:
         self._values: SharedWork[Any] = SharedWork()
 
     async def read(
-        self, query: Asks[QueryResultT], speaker: Principal, send: Callable[[Part], Awaitable[bytes]]
+        self, query: ReadQuery[QueryResultT], speaker: Principal, send: Callable[[Part], Awaitable[bytes]]
     ) -> IndexedResult[QueryResultT]:
         """Read a result. The function `send` makes the read call for one part, as `speaker`, and returns the response.
 
@@ -147,7 +149,11 @@ class ResultReceiver:
         )
 
     def _shared(
-        self, query: Asks[object], speaker: Principal, first: ReadResponse, send: Callable[[Part], Awaitable[bytes]]
+        self,
+        query: ReadQuery[object],
+        speaker: Principal,
+        first: ReadResponse,
+        send: Callable[[Part], Awaitable[bytes]],
     ) -> Awaitable[Any]:
         key = (encode(query), first.value) if first.rest is None else (first.rest, speaker)
         return self._values.result(key, lambda: _received(result_codec(query), first, send))

@@ -23,7 +23,6 @@ from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import query_label, remote_label, split_label
 from mesh.model.query import (
-    Asks,
     IndexedResult,
     ListConfigEntries,
     ListImportedHealth,
@@ -36,9 +35,10 @@ from mesh.model.query import (
     QueryResultT,
     ReadMeta,
     ReadOptions,
+    ReadQuery,
     ResolvePreparedQuery,
 )
-from mesh.model.steps import AskDatacenters
+from mesh.model.steps import DatacentersQuery
 from mesh.names import fold
 from mesh.proxyconfig.directory import MeshServices
 from mesh.proxyconfig.proxy_defaults import with_defaults
@@ -55,7 +55,7 @@ MESH_SERVICES = ListVirtualIps(with_addresses=True)
 OLDER_SERVERS_POLL_S = 60.0  # how often servers without scopes are checked for an upgrade
 _PROBE_PAUSE_S = 1.0
 _MOVES_PAUSE_S = 0.5  # between batches of namespaces while many services are loading
-ASKED_AT_ONCE = 64  # limit on polling tasks that wait for their first result
+CONCURRENT_QUERIES_MAX = 64  # limit on polling tasks that wait for their first result
 
 
 class _Watch:
@@ -63,7 +63,7 @@ class _Watch:
 
     __slots__ = ("answer", "end", "index", "query", "users")
 
-    def __init__(self, query: Asks[object]) -> None:
+    def __init__(self, query: ReadQuery[object]) -> None:
         self.query = query
         self.users: set[str] = set()
         self.end: Callable[[], None] = _nothing
@@ -71,7 +71,7 @@ class _Watch:
         self.index = 0  # of the latest result, which `answer` is not if the value is unchanged
 
 
-def health_of(label: str) -> Asks[tuple[ServiceHealth, ...]]:
+def health_of(label: str) -> ReadQuery[tuple[ServiceHealth, ...]]:
     """Return the query for the instances of a local or remote service that sidecars can call."""
     service, origin = split_label(label)
     return ListImportedHealth(origin, service) if origin else ListServiceHealth(label, connect=True, or_unmeshed=True)
@@ -95,7 +95,7 @@ class ClusterFacts:
         datacenter: str,
         rng: random.Random,
         *,
-        on_news: Callable[[Asks[object], Set[str]], None],
+        on_news: Callable[[ReadQuery[object], Set[str]], None],
         on_entries: Callable[[Outdated], None],
         scoped: bool = False,
         batch_moves: bool = False,
@@ -135,7 +135,7 @@ class ClusterFacts:
         self._without_result: set[bytes] = set()
         self._changed: dict[bytes, None] = {}  # queries whose result may have changed
         self._told = trio.Event()  # set when `_changed` may have new keys
-        self._asking = 0  # number of polling tasks without a first result
+        self._first_polls = 0  # number of polling tasks without a first result
         self._first_result = trio.Event()  # set when one of those tasks gets its result
 
     def follow_entries(self, *, wanted: bool) -> None:
@@ -143,9 +143,9 @@ class ClusterFacts:
         if wanted != (_ENTRIES_USER in self._needs):
             self._has_entries = False
             queries = ENTRIES_BY_KIND if self._by_kind else (MESH_WIDE_ENTRIES,)
-            self.follow(_ENTRIES_USER, cast(tuple[Asks[object], ...], queries) if wanted else ())
+            self.follow(_ENTRIES_USER, cast(tuple[ReadQuery[object], ...], queries) if wanted else ())
 
-    def follow(self, proxy_id: str, queries: Iterable[Asks[object]]) -> None:
+    def follow(self, proxy_id: str, queries: Iterable[ReadQuery[object]]) -> None:
         """Replace the set of queries that are watched for the sidecar."""
         wanted = {encode(query): query for query in queries}
         former = self._needs.pop(proxy_id, frozenset())
@@ -213,7 +213,7 @@ class ClusterFacts:
         """True once `chains` has the config entries that all sidecars need."""
         return self._has_entries
 
-    def answer(self, query: Asks[QueryResultT]) -> IndexedResult[QueryResultT] | None:
+    def answer(self, query: ReadQuery[QueryResultT]) -> IndexedResult[QueryResultT] | None:
         """Return the query's result, as the same object until it changes, or None if it has not arrived.
 
         For a scope, the result is empty and only shows that the scope's entries are in `chains`.
@@ -223,7 +223,7 @@ class ClusterFacts:
         watch = self._watches.get(encode(query))
         return None if watch is None else cast("IndexedResult[QueryResultT] | None", watch.answer)
 
-    def value(self, query: Asks[QueryResultT], otherwise: QueryResultT) -> QueryResultT:
+    def value(self, query: ReadQuery[QueryResultT], otherwise: QueryResultT) -> QueryResultT:
         """Return the value of the query's result, or `otherwise` if the result has not arrived."""
         result = self.answer(query)
         return otherwise if result is None else result.value
@@ -290,7 +290,7 @@ class ClusterFacts:
                     del self._changed[key]
                     self._look(key, nursery)
                     await turn.share()
-                    while self._asking >= ASKED_AT_ONCE:
+                    while self._first_polls >= CONCURRENT_QUERIES_MAX:
                         self._first_result = trio.Event()
                         await self._first_result.wait()
 
@@ -298,7 +298,7 @@ class ClusterFacts:
         watch = self._watches.get(key)
         if watch is not None and not self._is_idle(watch):
             watch.end()
-            is_stored = not isinstance(watch.query, AskDatacenters)
+            is_stored = not isinstance(watch.query, DatacentersQuery)
             result = self._backend.read_at_once(watch.query, ReadOptions()) if is_stored else None
             if (
                 result is None
@@ -317,13 +317,13 @@ class ClusterFacts:
         scope = trio.CancelScope()
         watch.end = scope.cancel
         got_result = False
-        self._asking += 1
+        self._first_polls += 1
 
         def answered() -> None:
             nonlocal got_result
             if not got_result:
                 got_result = True
-                self._asking -= 1
+                self._first_polls -= 1
                 self._first_result.set()
 
         def deliver(result: IndexedResult[object]) -> None:
@@ -370,7 +370,7 @@ class ClusterFacts:
             self._changed[key] = None
             self._told.set()
 
-        is_stored = result.meta.index and not isinstance(watch.query, AskDatacenters)
+        is_stored = result.meta.index and not isinstance(watch.query, DatacentersQuery)
         end = self._backend.tell_change(watch.query, result.meta.index, changed) if is_stored else None
         if end is not None:
             watch.end = end
@@ -392,7 +392,7 @@ class ClusterFacts:
             self._on_news(watch.query, watch.users)
         return end is not None
 
-    def _take_input(self, query: Asks[object], value: object) -> None:
+    def _take_input(self, query: ReadQuery[object], value: object) -> None:
         inputs = with_result(self.chains.inputs, query, value)
         if inputs is not self.chains.inputs and (outdated := self.chains.take_inputs(inputs)).services:
             self._on_entries(outdated)
@@ -451,7 +451,7 @@ class ClusterFacts:
         for key in self._changed:
             watch = self._watches.get(key)
             if watch is not None and isinstance(watch.query, _ENTRY_QUERIES) and watch.answer is not None:
-                result = self._backend.read_at_once(cast(Asks[object], watch.query), ReadOptions())
+                result = self._backend.read_at_once(cast(ReadQuery[object], watch.query), ReadOptions())
                 if result is not None:
                     self._receive_entries(key, watch, result)
 
@@ -459,7 +459,7 @@ class ClusterFacts:
         """Update `chains` after each batch of results, until cancelled. A thread translates large batches."""
         while True:
             await self._to_read.wait()
-            if self._moved and len(self._without_result) > ASKED_AT_ONCE:
+            if self._moved and len(self._without_result) > CONCURRENT_QUERIES_MAX:
                 await trio.sleep(_MOVES_PAUSE_S)
             self._catch_up()
             self._to_read = trio.Event()

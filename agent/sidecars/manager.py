@@ -45,7 +45,7 @@ from agent.workers.usage import ServiceUsage
 from mesh.acl.tenants import Tenants
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import Asks, ListServiceHealth, ListVirtualIps, MatchIntentions
+from mesh.model.query import ListServiceHealth, ListVirtualIps, MatchIntentions, ReadQuery
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
@@ -295,7 +295,7 @@ class SidecarManager:
     def _knows_default(self) -> bool:
         return self._intention_default is None or self._intention_default.policy is not None
 
-    def _heard(self, query: Asks[object], proxy_ids: Set[str]) -> None:
+    def _heard(self, query: ReadQuery[object], proxy_ids: Set[str]) -> None:
         if isinstance(query, ListVirtualIps) or (isinstance(query, MatchIntentions) and query.by == "source"):
             self._outdated |= proxy_ids  # the sidecars may now be allowed to call more services
             self._stale.set()

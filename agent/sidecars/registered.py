@@ -15,7 +15,7 @@ from mesh.filters.ext_authz.render import provider_upstreams
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service, VirtualIp
 from mesh.model.destinations import is_local, query_in, split_label, upstream_label
 from mesh.model.intention import WILDCARD
-from mesh.model.query import Asks, ListScopedEntries, ListServiceHealth, MatchIntentions, ResolvePreparedQuery
+from mesh.model.query import ListScopedEntries, ListServiceHealth, MatchIntentions, ReadQuery, ResolvePreparedQuery
 from mesh.names import fold
 from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.facts import ExposedCheck, HostFacts
@@ -80,28 +80,34 @@ class Sidecar:
         """Return whether one of the sidecar's chains leads to another cluster."""
         return not all(is_local(label) for name in self.chained for label in chains.services(name, self.namespace))
 
-    def queries(self, chains: Chains) -> Iterable[Asks[object]]:
+    def queries(self, chains: Chains) -> Iterable[ReadQuery[object]]:
         """Yield the queries that the sidecar's configuration depends on, except for mesh-wide config entries."""
         for scope in sidecar_scopes(self.service, self.proxy, self.chained, chains):
-            yield cast(Asks[object], ListScopedEntries(scope))
-        yield cast(Asks[object], intentions_of(self.proxy.destination_service_name))
-        yield cast(Asks[object], REMOTE_CLUSTERS)
+            yield cast(ReadQuery[object], ListScopedEntries(scope))
+        yield cast(ReadQuery[object], intentions_of(self.proxy.destination_service_name))
+        yield cast(ReadQuery[object], REMOTE_CLUSTERS)
         if self.calls_remote(chains):
-            yield cast(Asks[object], MESH_GATEWAYS)
+            yield cast(ReadQuery[object], MESH_GATEWAYS)
         if self.proxy.mode == "transparent":
-            yield cast(Asks[object], MESH_SERVICES)
+            yield cast(ReadQuery[object], MESH_SERVICES)
         registered = [service for name in self.chained for service in self.registered(name, chains)]
-        yield from (cast(Asks[object], ListServiceHealth(service)) for service in registered)
+        yield from (cast(ReadQuery[object], ListServiceHealth(service)) for service in registered)
         may_leave_mesh = registered or self.calls_unmeshed or (self.upstreams and chains.config.policies.outside)
         if self.proxy.mode == "transparent" or may_leave_mesh:
-            yield cast(Asks[object], calls_of(self.proxy.destination_service_name))
+            yield cast(ReadQuery[object], calls_of(self.proxy.destination_service_name))
         for name in self.upstreams:
             yield from _own_queries(name, chains)
-            yield from (cast(Asks[object], health_of(service)) for service in chains.services(name, self.namespace))
+            yield from (
+                cast(ReadQuery[object], health_of(service)) for service in chains.services(name, self.namespace)
+            )
         for name in self.external:
-            yield from (cast(Asks[object], health_of(service)) for service in chains.services(name, self.namespace))
+            yield from (
+                cast(ReadQuery[object], health_of(service)) for service in chains.services(name, self.namespace)
+            )
         for name in self.chained:
-            yield from (cast(Asks[object], health_of(service)) for service in chains.spellings(name, self.namespace))
+            yield from (
+                cast(ReadQuery[object], health_of(service)) for service in chains.spellings(name, self.namespace)
+            )
 
     def rests_on(self, outdated: Outdated) -> bool:
         """Return whether the change affects the sidecar's configuration."""
@@ -117,17 +123,17 @@ class Sidecar:
         )
 
 
-def _own_queries(label: str, chains: Chains) -> Iterator[Asks[object]]:
+def _own_queries(label: str, chains: Chains) -> Iterator[ReadQuery[object]]:
     """Yield the queries that determine an upstream's chain, other than those for config entries."""
     service, origin = split_label(label)
     if name := query_in(label):
-        yield cast(Asks[object], ResolvePreparedQuery(name))
+        yield cast(ReadQuery[object], ResolvePreparedQuery(name))
         if (query := chains.inputs.queries.get(name)) is not None and query.failover.nearest_n:
-            yield cast(Asks[object], NEAREST_DATACENTERS)
+            yield cast(ReadQuery[object], NEAREST_DATACENTERS)
     elif origin.peer:
-        yield cast(Asks[object], PEER_SERVICES)
+        yield cast(ReadQuery[object], PEER_SERVICES)
     else:
-        yield cast(Asks[object], health_of(service))  # its namespace determines which resources apply to it
+        yield cast(ReadQuery[object], health_of(service))  # its namespace determines which resources apply to it
 
 
 def intentions_of(service: str) -> MatchIntentions:

@@ -15,7 +15,6 @@ from mesh.errors import MeshError, PermissionDenied
 from mesh.model.destinations import remote_label
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.query import (
-    Asks,
     IndexedResult,
     ListImportedHealth,
     ListImportedServices,
@@ -23,10 +22,11 @@ from mesh.model.query import (
     ListRemoteClusters,
     ReadMeta,
     ReadOptions,
+    ReadQuery,
     ResolvePreparedQuery,
 )
 from mesh.model.remotes import ImportedService, RemoteCluster
-from mesh.model.steps import AskDatacenters
+from mesh.model.steps import DatacentersQuery
 from mesh.names import fold
 from mesh.traffic.remote_chains import RemoteInputs, datacenters_of
 
@@ -35,8 +35,14 @@ _LOG = logging.getLogger("mesh.sidecars")
 REMOTE_CLUSTERS: Final = ListRemoteClusters()
 MESH_GATEWAYS: Final = ListMeshGateways()
 PEER_SERVICES: Final = ListImportedServices()
-NEAREST_DATACENTERS: Final = AskDatacenters()
-REMOTE_QUERIES: Final = (ListRemoteClusters, ListMeshGateways, ListImportedServices, ListImportedHealth, AskDatacenters)
+NEAREST_DATACENTERS: Final = DatacentersQuery()
+REMOTE_QUERIES: Final = (
+    ListRemoteClusters,
+    ListMeshGateways,
+    ListImportedServices,
+    ListImportedHealth,
+    DatacentersQuery,
+)
 
 POLL_S = 30.0  # for the order of the datacenters, and for a query that the servers reject
 # The leader imports a datacenter's service once it is watched. Until then, a sidecar that has no other instances keeps
@@ -44,12 +50,12 @@ POLL_S = 30.0  # for the order of the datacenters, and for a query that the serv
 IMPORT_WAIT_S = 1.0
 
 
-def with_result(inputs: RemoteInputs, query: Asks[object], value: object) -> RemoteInputs:
+def with_result(inputs: RemoteInputs, query: ReadQuery[object], value: object) -> RemoteInputs:
     """Return the inputs of chains after a query has had this result. Other queries leave them as they are."""
     match query:
         case ListRemoteClusters():
             return replace(inputs, datacenters=datacenters_of(cast(tuple[RemoteCluster, ...], value)))
-        case AskDatacenters():
+        case DatacentersQuery():
             return replace(inputs, nearest=value)
         case ListImportedServices():
             rows = cast(tuple[ImportedService, ...], value)
@@ -60,7 +66,7 @@ def with_result(inputs: RemoteInputs, query: Asks[object], value: object) -> Rem
     return inputs
 
 
-def awaits_import(query: Asks[object], remotes: Iterable[RemoteCluster]) -> bool:
+def awaits_import(query: ReadQuery[object], remotes: Iterable[RemoteCluster]) -> bool:
     """Return whether an empty first result of the query is likely to be replaced after one round trip."""
     if not isinstance(query, ListImportedHealth) or not query.origin.datacenter:
         return False
@@ -76,7 +82,7 @@ class RemoteRead:
     def __init__(
         self,
         backend: Backend,
-        query: Asks[object],
+        query: ReadQuery[object],
         rng: random.Random,
         *,
         has_result: bool,
@@ -104,7 +110,7 @@ class RemoteRead:
     async def _attempt(self, options: ReadOptions) -> IndexedResult[object] | None:
         """Return the query's result, or None if the servers reject it."""
         try:
-            if not isinstance(self._query, AskDatacenters):
+            if not isinstance(self._query, DatacentersQuery):
                 return await self._backend.read(self._query, options)
             if self._has_result:
                 await trio.sleep(with_jitter(POLL_S, self._rng))

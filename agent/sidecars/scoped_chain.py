@@ -12,14 +12,14 @@ from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError, MeshError
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import Asks, IndexedResult, ListScopedEntries, ReadMeta, ReadOptions
+from mesh.model.query import IndexedResult, ListScopedEntries, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.scopes import service_scope
 from mesh.resources.names import Homes
 from mesh.traffic.effective import Entries, TrafficConfig
 from mesh.traffic.graph import by_name
 
 ChainT = TypeVar("ChainT")
-_Query = Asks[tuple[ConfigEntry, ...]]
+_Query = ReadQuery[tuple[ConfigEntry, ...]]
 _Results = dict[_Query, IndexedResult[tuple[ConfigEntry, ...]]]
 
 ATTEMPTS_MAX = 3  # to read all scopes with no write between the reads
@@ -27,7 +27,7 @@ ATTEMPTS_MAX = 3  # to read all scopes with no write between the reads
 
 async def compile_in_scopes(
     backend: Backend, service: str, compiler: Callable[[TrafficConfig], ChainT], homes: Homes, options: ReadOptions
-) -> tuple[ChainT, Entries, dict[Asks[object], ReadMeta]]:
+) -> tuple[ChainT, Entries, dict[ReadQuery[object], ReadMeta]]:
     """Return the service's chain, its config entries, and the queries that were read, with their metadata.
 
     Raise ConfigError if the entries do not compile.

@@ -9,7 +9,7 @@ from typing import Protocol
 from mesh.errors import MeshError
 from mesh.model.ca import IssuedLeaf
 from mesh.model.command import Command, CommandResult
-from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadOptions
+from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.session import Session
 
 
@@ -46,7 +46,7 @@ class Backend(Protocol):
         """
         ...
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the consistency mode in `options`, as a blocking query if `options.min_index` > 0.
 
         Raises Unreachable if no server responds. In the modes `default` and `consistent`, raises NoLeader if the
@@ -54,14 +54,14 @@ class Backend(Protocol):
         """
         ...
 
-    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return a query's result immediately if this agent's local state can serve it.
 
         Otherwise return None; the caller must then await `read`.
         """
         ...
 
-    def tell_change(self, query: Asks[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
+    def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
         """Register the callback `wake`, to be called when the query's result may have changed since `index`.
 
         This is cheaper than a blocking query, because it needs no waiting task. Returns a function that unregisters the

@@ -11,7 +11,7 @@ import trio
 from agent.state.backend import Backend
 from agent.system.backoff import Backoff
 from mesh.errors import MeshError, NoLeader
-from mesh.model.query import Asks, Consistency, IndexedResult, QueryResultT, ReadOptions, StandingRead
+from mesh.model.query import Consistency, IndexedResult, QueryResultT, ReadOptions, ReadQuery, StandingRead
 
 _LOG = logging.getLogger("mesh.follow")
 
@@ -30,7 +30,7 @@ class Contact(Protocol):
 
 async def follow(
     backend: Backend,
-    query: Asks[QueryResultT],
+    query: ReadQuery[QueryResultT],
     deliver: Callable[[IndexedResult[QueryResultT]], None],
     *,
     rng: random.Random,

@@ -19,7 +19,6 @@ from mesh.errors import UnknownToken
 from mesh.gateways.resource_access import require_redirects, without_resources
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntrySet, EntriesApply, Transaction
 from mesh.model.query import (
-    Asks,
     GetAclMode,
     GetCaRoots,
     GetCatalogSummary,
@@ -30,6 +29,7 @@ from mesh.model.query import (
     ListServiceNodes,
     ListServices,
     QueryResultT,
+    ReadQuery,
 )
 from mesh.model.slices import Sliced
 from mesh.state import queries
@@ -174,18 +174,18 @@ class Guard:
         if rights is not ALL_RIGHTS:
             permissions.require_call(self._store, rights, call)
 
-    def require_read(self, rights: Rights, query: Asks[object]) -> None:
+    def require_read(self, rights: Rights, query: ReadQuery[object]) -> None:
         """Raise PermissionDenied if the caller may not run this query, whatever its result would be."""
         if rights is not ALL_RIGHTS:
             self._require_read(rights, query)
 
-    def _require_read(self, rights: Rights, query: Asks[object]) -> None:
+    def _require_read(self, rights: Rights, query: ReadQuery[object]) -> None:
         if self._key_lists and isinstance(query, ListKv | ListKvKeys):
             rights.require("key", "list", query.prefix)
         answers.require_read(rights, query)
 
     def seen(
-        self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the query result `answer` without the items that the caller's permissions do not allow it to read.
 
@@ -207,12 +207,12 @@ class Guard:
             is_less = self._visible(rights, whole, rows) is not rows
         return _reduced(answer, kept, is_less=is_less)
 
-    def is_slow(self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]) -> bool:
+    def is_slow(self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bool:
         """Return True if `seen` would take too long for the event loop, so that `seen_in_slices` must be used."""
         return rights is not ALL_RIGHTS and sliced_answers.is_large(self._store, rights, query, answer.value)
 
     async def seen_in_slices(
-        self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the result of `seen`. A large result is filtered in slices, once for all callers with these rights."""
         if not self.is_slow(rights, query, answer):
@@ -227,7 +227,7 @@ class Guard:
         return _reduced(answer, kept, is_less=is_less)
 
     def seen_in_steps(
-        self, rights: Rights, query: Asks[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> Sliced[IndexedResult[QueryResultT]]:
         """Return the result of `seen`, in steps if it is large, for a caller that is itself a sliced computation."""
         if not self.is_slow(rights, query, answer):
@@ -236,7 +236,7 @@ class Guard:
         kept, is_less = yield from sliced_answers.seen(self._store, rights, query, answer.value)
         return _reduced(answer, kept, is_less=is_less)
 
-    def _visible(self, rights: Rights, query: Asks[QueryResultT], value: QueryResultT) -> QueryResultT:
+    def _visible(self, rights: Rights, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
         """Return the part of the query result `value` that the caller may read.
 
         If nothing is filtered out, `value` itself is returned rather than a copy.

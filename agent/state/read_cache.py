@@ -17,7 +17,7 @@ from agent.system.runtime import Runtime
 from mesh.acl.rights import Rights
 from mesh.acl.selectors import selects_by_hidden_nodes
 from mesh.errors import MeshError
-from mesh.model.query import Asks, GetAclMode, IndexedResult, QueryResultT, ReadOptions
+from mesh.model.query import GetAclMode, IndexedResult, QueryResultT, ReadOptions, ReadQuery
 
 ENTRIES_MAX = 256  # each holds a blocking query open; the least recently used is evicted
 
@@ -87,7 +87,7 @@ class ReadCache:
             await trio.sleep_forever()
 
     async def read(
-        self, query: Asks[QueryResultT], options: ReadOptions, *, datacenter: str, token: str = ""
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, *, datacenter: str, token: str = ""
     ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
         """Return a query's result from the cache, blocking for a newer one if `options.min_index` is set.
 
@@ -108,7 +108,7 @@ class ReadCache:
             return await self.read(query, replace(options, min_index=0), datacenter=datacenter, token=token)
         return await self._guard.seen_in_slices(await self._rights(self._guard, token, query), query, result), use
 
-    async def read_as_agent(self, query: Asks[QueryResultT], *, datacenter: str) -> QueryResultT:
+    async def read_as_agent(self, query: ReadQuery[QueryResultT], *, datacenter: str) -> QueryResultT:
         """Return a query's cached result without ACL filtering.
 
         Use the result only for the agent's internal decisions, and never send it to a caller.
@@ -117,7 +117,7 @@ class ReadCache:
         return result.value
 
     @staticmethod
-    def _rights(guard: Guard, token: str, query: Asks[QueryResultT]) -> Awaitable[Rights]:
+    def _rights(guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[Rights]:
         return guard.rights(Principal(token or guard.default_token()), query)
 
     async def _is_authorized_remotely(self, datacenter: str) -> bool:
@@ -136,7 +136,7 @@ class ReadCache:
         return result.value.mode != "off"
 
     async def _read(
-        self, query: Asks[QueryResultT], options: ReadOptions, datacenter: str
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, datacenter: str
     ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
         """Return a query's result without ACL filtering, and its cache status. A cache miss creates a cache entry."""
         backend = self._backend.in_datacenter(datacenter)
@@ -157,7 +157,7 @@ class ReadCache:
             while entry.answer.meta.index <= options.min_index:
                 await entry.changed.wait()
 
-    def _follow(self, key: Key, backend: Backend, query: Asks[QueryResultT], entry: _Entry) -> None:
+    def _follow(self, key: Key, backend: Backend, query: ReadQuery[QueryResultT], entry: _Entry) -> None:
         assert self._nursery is not None, "the cache runs before the API listens"
         other = self._entries.pop(key, None)  # created by a concurrent cache miss
         if other is not None:
@@ -169,7 +169,7 @@ class ReadCache:
             with entry.scope:
                 await follow(
                     backend,
-                    cast(Asks[object], query),
+                    cast(ReadQuery[object], query),
                     entry.take,
                     rng=self._rng,
                     contact=entry.note_contact,

@@ -6,16 +6,16 @@ from typing import cast
 from agent.state.backend import Backend
 from mesh.errors import MeshError
 from mesh.model.prepared_query import PreparedQuery
-from mesh.model.query import Asks, IndexedResult, ReadMeta, ReadOptions
-from mesh.model.steps import AskDatacenters, AskElsewhere, ResultT, Steps
+from mesh.model.query import IndexedResult, ReadMeta, ReadOptions, ReadQuery
+from mesh.model.steps import DatacentersQuery, RemoteQuery, ResultT, Steps
 
 
-async def read_anywhere(backend: Backend, asked: Asks[object], options: ReadOptions) -> IndexedResult[object]:
+async def read_anywhere(backend: Backend, asked: ReadQuery[object], options: ReadOptions) -> IndexedResult[object]:
     """Run a query on `backend`. The query may also address another datacenter or ask for the list of datacenters."""
     match asked:
-        case AskElsewhere(datacenter, query):
+        case RemoteQuery(datacenter, query):
             return await read_anywhere(backend.in_datacenter(datacenter), query, options)
-        case AskDatacenters():
+        case DatacentersQuery():
             return IndexedResult(await backend.datacenters(), ReadMeta(1))
     return await backend.read(asked, options)
 
@@ -29,21 +29,21 @@ def with_captured(backend: Backend, answer: object) -> Backend:
     return backend.for_prepared(answer.query_id) if isinstance(answer, PreparedQuery) and answer.token else backend
 
 
-async def carry_out(steps: Steps[ResultT], read: Callable[[Asks[object]], Awaitable[object]]) -> ResultT:
+async def carry_out(steps: Steps[ResultT], read: Callable[[ReadQuery[object]], Awaitable[object]]) -> ResultT:
     """Run the generator `steps`, which yields queries, and return its return value.
 
     Each query is executed with the function `read`. The result is sent into the generator, and a MeshError is raised
     inside the generator.
     """
     try:
-        asked = next(steps)
+        query = next(steps)
         while True:
             try:
-                result = await read(asked)
+                result = await read(query)
             except MeshError as error:
-                asked = steps.throw(error)
+                query = steps.throw(error)
             else:
-                asked = steps.send(result)
+                query = steps.send(result)
     except StopIteration as done:
         return cast(ResultT, done.value)
     finally:

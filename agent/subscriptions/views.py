@@ -19,7 +19,7 @@ from agent.subscriptions.client import SubscriptionClient
 from agent.system.backoff import with_jitter
 from agent.telemetry import Metrics
 from mesh.errors import Code, NoLeader, Unreachable
-from mesh.model.query import Asks, IndexedResult, Query, QueryResultT, ReadMeta, ReadOptions, StandingRead
+from mesh.model.query import IndexedResult, Query, QueryResultT, ReadMeta, ReadOptions, ReadQuery, StandingRead
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, Topic
 from mesh.subscriptions.subscriber import View
 from mesh.subscriptions.topics import is_subscribable
@@ -125,7 +125,7 @@ class Views:
         self._progress.set()
         self._progress = trio.Event()
 
-    def _topic(self, query: Asks[object], options: ReadOptions, token: str | None) -> Topic | None:
+    def _topic(self, query: ReadQuery[object], options: ReadOptions, token: str | None) -> Topic | None:
         if options.consistency == "consistent" or not self._client.is_offered or not is_subscribable(query):
             return None
         return Topic(cast(Query, query), token, isinstance(options, StandingRead) and options.for_sidecars)
@@ -164,7 +164,7 @@ class Views:
         )
 
     def at_once(
-        self, query: Asks[QueryResultT], options: ReadOptions, token: str | None
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, token: str | None
     ) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if its topic is subscribed and current."""
         topic = self._topic(query, options, token) if _allows_stale(options) else None
@@ -175,7 +175,7 @@ class Views:
         return self._result_of(slot.view, options) if self._is_ready(slot.view, self._barrier_after_writes()) else None
 
     async def read(
-        self, query: Asks[QueryResultT], options: ReadOptions, token: str | None
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, token: str | None
     ) -> IndexedResult[QueryResultT] | None:
         """Serve a read for `token`, or for the agent itself if that is None.
 

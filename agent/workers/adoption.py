@@ -44,7 +44,7 @@ class Adoption:
         found: list[Found] = []
         seen: set[int] = set()
         for path in self._directory.sockets():
-            one = await self._ask(path, nursery)
+            one = await self._probe_socket(path, nursery)
             if one is None:
                 continue
             sockets = one.identities()
@@ -94,7 +94,7 @@ class Adoption:
         path, place.path = place.path, None
         if path is None or place.predecessor is not None:
             return None
-        one = await self._ask(path, nursery)
+        one = await self._probe_socket(path, nursery)
         if one is None:
             return None
         one.close_sockets()
@@ -103,7 +103,7 @@ class Adoption:
             return None
         return one.worker
 
-    async def _ask(self, path: Path, nursery: trio.Nursery) -> Found | None:
+    async def _probe_socket(self, path: Path, nursery: trio.Nursery) -> Found | None:
         try:
             client = await connect(path)
         except Unreachable:

@@ -13,16 +13,16 @@ import trio
 from msgspec.structs import replace
 
 from agent.dataplane.control import Observed, ObservedReply
-from agent.rpc.calls import EdgesAsked, EdgesPollCall
+from agent.rpc.calls import EdgesPollCall, EdgesRequest
 from agent.system.backoff import Backoff
 from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker
 from mesh.authz.observed import MINUTES, ObservedListener, merged
 from mesh.errors import LimitExceeded, MeshError, Unreachable
 from mesh.proxy.sync_status import ProxySync
-from mesh.proxy.tap import TapAsked, TapFilter, Tapped, TapRecord
+from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.report import Signals, SignalsAsked
+from mesh.signals.report import MetricsRequest, Signals
 from mesh.wire import encode
 
 _LOG = logging.getLogger("mesh.edges")
@@ -42,7 +42,7 @@ WORKERS_KEPT_MAX = 16  # bounds memory if workers crash repeatedly
 class EdgePolls(Protocol):
     """The interface through which EdgeReporter polls the leader for traffic queries."""
 
-    async def poll_edges(self, call: EdgesPollCall) -> EdgesAsked:
+    async def poll_edges(self, call: EdgesPollCall) -> EdgesRequest:
         """Send the result of the previous traffic query to the leader, and wait for the next query.
 
         Raises MeshError if the RPC fails.
@@ -82,7 +82,7 @@ class TrafficMemory:
         """Copy each proxy worker's traffic history into the agent every 60 s, until cancelled."""
         while True:
             await trio.sleep(REFRESH_S)
-            responses, _ = await self._ask(HISTORY_S)
+            responses, _ = await self._query_workers(HISTORY_S)
             now = trio.current_time()
             self._last.update((pid, (now, seen)) for pid, seen in responses.items())
             kept = sorted(self._last.items(), key=lambda item: -item[1][0])[:WORKERS_KEPT_MAX]
@@ -94,7 +94,7 @@ class TrafficMemory:
         For a proxy worker that exited during that period, its whole last hour of traffic is included. Raises
         Unreachable if there are workers but none responds.
         """
-        responses, failures = await self._ask(since_s)
+        responses, failures = await self._query_workers(since_s)
         if failures and not responses:
             raise failures[0]
         now = trio.current_time()
@@ -113,7 +113,7 @@ class TrafficMemory:
         external = () if self._external is None else self._external.observed(since_s)
         return _bounded(merged([*found, *gone, *external]))
 
-    async def _ask(self, since_s: float) -> tuple[dict[int, tuple[ObservedListener, ...]], list[Unreachable]]:
+    async def _query_workers(self, since_s: float) -> tuple[dict[int, tuple[ObservedListener, ...]], list[Unreachable]]:
         """Ask each proxy worker for its traffic of the last `since_s` seconds.
 
         Returns the replies by process ID, and a list of the errors of the workers that did not reply.
@@ -158,7 +158,7 @@ class EdgeReporter:
         backend: EdgePolls,
         traffic: TrafficMemory,
         views: Views,
-        signals: Callable[[SignalsAsked], Signals],
+        signals: Callable[[MetricsRequest], Signals],
         rng: random.Random,
         *,
         node: str,
@@ -186,15 +186,15 @@ class EdgeReporter:
         while True:
             try:
                 hold_s = self._rng.uniform(EdgesPollCall.wait_s / 2, EdgesPollCall.wait_s)
-                asked = await self._backend.poll_edges(replace(call, hold_s=hold_s))
+                request = await self._backend.poll_edges(replace(call, hold_s=hold_s))
                 backoff.reset()
-                call = await self._build_response(asked)
+                call = await self._build_response(request)
             except MeshError as error:
                 call = EdgesPollCall(self._node)
                 _LOG.debug("polling the leader for traffic queries failed: %s", error)
                 await trio.sleep(backoff.fail() + self._rng.uniform(0.0, self._cluster_size() / RETRIES_PER_S))
 
-    async def _build_response(self, asked: EdgesAsked) -> EdgesPollCall:
+    async def _build_response(self, asked: EdgesRequest) -> EdgesPollCall:
         call = EdgesPollCall(self._node, asked.question)
         if not asked.question:
             return call
@@ -208,17 +208,17 @@ class EdgeReporter:
             return replace(call, reports=await self._views.reports(asked.towards, self._node))
         return replace(call, listeners=await self._traffic.observed(asked.since_s))
 
-    async def _tap(self, asked: TapAsked) -> Tapped:
+    async def _tap(self, request: TapRequest) -> Tapped:
         """Return records of the requests that local sidecars completed since this tap (live request view) was polled.
 
         Records beyond `asked.bytes_max` bytes are omitted and only counted.
         """
         try:
-            records, dropped = await self._views.tap(asked.key, asked.wanted)
+            records, dropped = await self._views.tap(request.key, request.wanted)
         except Unreachable:
             return Tapped(self._node)  # no sidecar here
         except MeshError as error:
             return Tapped(self._node, problem=str(error))
         sizes = accumulate(len(encode(record)) for record in records)
-        kept = tuple(record for record, size in zip(records, sizes, strict=True) if size <= asked.bytes_max)
+        kept = tuple(record for record, size in zip(records, sizes, strict=True) if size <= request.bytes_max)
         return Tapped(self._node, kept, dropped, len(records) - len(kept))

@@ -184,7 +184,7 @@ class WorkerStarter:
     def __init__(self, directory: WorkerDirectory, *, exit_with_agent: bool) -> None:
         self._directory = directory
         self._exit_flag = ["--exit-with-agent"] if exit_with_agent else []
-        self._asked: list[_Start] = []
+        self._requested: list[_Start] = []
 
     async def start(self, nursery: trio.Nursery) -> tuple[Path, ControlClient]:
         """Start a proxy worker process, and return its control socket's path and a client connected to that socket.
@@ -195,9 +195,9 @@ class WorkerStarter:
             started = _Start(self._directory.next_socket())
         except (OSError, ConfigError) as error:
             raise Unreachable(f"cannot create a worker's control socket: {error}") from error
-        if not self._asked:
+        if not self._requested:
             nursery.start_soon(self._launch, nursery)
-        self._asked.append(started)
+        self._requested.append(started)
         try:
             with trio.fail_after(START_TIMEOUT_S):
                 while True:
@@ -221,13 +221,13 @@ class WorkerStarter:
         return f"the worker exited during startup{where}"
 
     async def _launch(self, nursery: trio.Nursery) -> None:
-        starts = self._asked
+        starts = self._requested
         log: int | None = None
         try:
             try:
                 await trio.sleep(TOGETHER_S)
             finally:
-                self._asked = []
+                self._requested = []
             arguments = [
                 text for start in starts for text in ("--control", str(start.path), "--lifeline", str(start.given))
             ]

@@ -12,7 +12,7 @@ from agent.workers.place import Worker
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.signals.egress import EgressHistory
 from mesh.signals.memory import Memory, Shown
-from mesh.signals.report import Signals, SignalsAsked, Silent, build_report
+from mesh.signals.report import MetricsRequest, Signals, Silent, build_report
 
 READ_S = 10.0
 WORKER_TIMEOUT_S = 2.0
@@ -43,7 +43,7 @@ class SignalReader:
         self._memory = Memory()
         self._egress = EgressHistory()
 
-    def answer(self, asked: SignalsAsked) -> Signals:
+    def answer(self, asked: MetricsRequest) -> Signals:
         """Return the stored traffic metrics that match the query."""
         if asked.egress:
             return Signals(egress=self._egress.rows())

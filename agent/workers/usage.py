@@ -71,14 +71,14 @@ class ServiceUsage:
         self, client: ControlClient, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Collect a worker's reports until its control connection closes. The task has started after the first one."""
-        pause_s = await self._ask(client)
+        pause_s = await self._request_report(client)
         task_status.started()
         while not client.over.is_set():
             with trio.move_on_after(pause_s):
                 await client.wait_demand()
-            pause_s = await self._ask(client)
+            pause_s = await self._request_report(client)
 
-    async def _ask(self, client: ControlClient) -> float:
+    async def _request_report(self, client: ControlClient) -> float:
         """Request one report, and return the seconds until the next one is due."""
         try:
             reply = await client.call(Usage(), timeout_s=CALL_TIMEOUT_S)

@@ -23,7 +23,7 @@ REPORTS_MAX = 4096  # per host and response; about 400 kB
 PASSED_OVER_MAX = 4096  # skipped endpoints reported per worker
 
 
-async def _ask_all(workers: tuple[Worker, ...], request: Request) -> dict[int, Reply]:
+async def _request_all(workers: tuple[Worker, ...], request: Request) -> dict[int, Reply]:
     """Send a request to all workers and return the replies by process ID. Raises Unreachable if all fail."""
     replies: dict[int, Reply] = {}
     failures: list[LimitExceeded | Unreachable] = []
@@ -87,14 +87,14 @@ class WorkerViews:
         `service` is a service name or proxy ID that selects the sidecars to describe; "" selects all. Raises
         Unreachable if no worker responds.
         """
-        replies = await _ask_all(self._workers, Describe(service))
+        replies = await _request_all(self._workers, Describe(service))
         return tuple(reply.description for reply in replies.values() if isinstance(reply, DescribeReply))
 
     async def reports(self, service: str, node: str) -> tuple[TargetReport, ...]:
         """Return the local sidecars' statistics for the upstream `service`. `node` is this host's name."""
         found = [one for one in self._external.reports(node) if _is_target_of(one.target, service)]
         workers = tuple(worker for worker in self._supervisor.workers if worker.protocol >= WORKER_PROTOCOL)
-        for reply in (await _ask_all(workers, Describe(towards=service))).values():
+        for reply in (await _request_all(workers, Describe(towards=service))).values():
             if isinstance(reply, DescribeReply):
                 found.extend(_reports(reply.description, service, node))
         return tuple(found[:REPORTS_MAX])
@@ -120,7 +120,7 @@ class WorkerViews:
                 raise Refused(str(error)) from error
             records += logged
         workers = () if self._external.proxies and not self._supervisor.workers else self._workers
-        for reply in (await _ask_all(workers, Tap(key, wanted))).values():
+        for reply in (await _request_all(workers, Tap(key, wanted))).values():
             match reply:
                 case TapReply(records=some, dropped=lost):
                     records.extend(some)
@@ -137,4 +137,4 @@ class WorkerViews:
         """
         self._external.taps.end(key)
         with contextlib.suppress(Unreachable):
-            await _ask_all(self._workers, EndTap(key))
+            await _request_all(self._workers, EndTap(key))

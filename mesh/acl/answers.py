@@ -24,7 +24,6 @@ from mesh.model.intention import Intention
 from mesh.model.kv import KvEntry, Lock
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.query import (
-    Asks,
     FindAclToken,
     FindAddress,
     GetAclMode,
@@ -69,6 +68,7 @@ from mesh.model.query import (
     OrderByDistance,
     QueryResultT,
     ReadPeer,
+    ReadQuery,
     ReadTransaction,
     ResolvePreparedQuery,
 )
@@ -85,14 +85,14 @@ ONLY_SECRETS_HIDDEN: Final = (GetPreparedQuery, ListAcl, ResolvePreparedQuery)
 """The query types for which a changed result is not reported as filtered by ACLs."""
 
 
-def require_read(rights: Rights, query: Asks[object]) -> None:
+def require_read(rights: Rights, query: ReadQuery[object]) -> None:
     """Raise PermissionDenied if the caller may not run the query at all. Only the query's arguments are checked."""
-    require = _ASKED.get(type(query))
+    require = _QUERY_CHECKS.get(type(query))
     if require is not None:
         require(rights, query)
 
 
-def seen(store: Store, rights: Rights, query: Asks[QueryResultT], value: QueryResultT) -> QueryResultT:
+def seen(store: Store, rights: Rights, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
     """Return `value`, the result of `query`, without the data that the caller may not read.
 
     If nothing is hidden, return `value` itself. Raise PermissionDenied for a single intention or prepared query that
@@ -225,7 +225,7 @@ def _address(_: Store, rights: Rights, __: object, holder: AddressHolder | None)
 # -- keys and sessions
 
 
-def _ask_key(rights: Rights, query: GetKv) -> None:
+def _authorize_key(rights: Rights, query: GetKv) -> None:
     rights.require("key", "read", query.key)
 
 
@@ -297,11 +297,11 @@ def _intention(_: Store, rights: Rights, __: object, row: Intention | None) -> o
     return row
 
 
-def _ask_match(rights: Rights, query: MatchIntentions) -> None:
+def _authorize_match(rights: Rights, query: MatchIntentions) -> None:
     rights.require("intention", "read", query.name)
 
 
-def _ask_entry(rights: Rights, query: GetConfigEntry) -> None:
+def _authorize_entry(rights: Rights, query: GetConfigEntry) -> None:
     entries.require_read(rights, query.kind, query.name)
 
 
@@ -351,7 +351,7 @@ def _resolved(_: Store, rights: Rights, __: object, query: PreparedQuery | None)
 # -- ACL objects
 
 
-def _ask_acl(rights: Rights, _: object) -> None:
+def _authorize_acl(rights: Rights, _: object) -> None:
     rights.require("acl", "read")
 
 
@@ -362,12 +362,12 @@ def _acl(_: Store, rights: Rights, __: object, rows: tuple[AclRow, ...]) -> obje
 # -- remote clusters
 
 
-def _ask_imported(rights: Rights, query: ListImportedHealth) -> None:
+def _authorize_imported(rights: Rights, query: ListImportedHealth) -> None:
     if query.origin.datacenter:  # watching it makes the leader import the service
         rights.require("service", "read", query.service)
 
 
-def _ask_peerings(rights: Rights, _: object) -> None:
+def _authorize_peerings(rights: Rights, _: object) -> None:
     rights.require("peering", "read")
 
 
@@ -390,7 +390,7 @@ def may_read_peers(rights: Rights) -> bool:
     return rights.allows_all("service", "read") and rights.allows_all("node", "read")
 
 
-def hides_peer(rights: Rights, query: Asks[object]) -> bool:
+def hides_peer(rights: Rights, query: ReadQuery[object]) -> bool:
     """Return whether the query's whole result is hidden. That is reported even for an empty one, to reveal nothing."""
     return isinstance(query, ReadPeer) and not may_read_peers(rights)
 
@@ -412,11 +412,11 @@ def _imported_health(_: Store, rights: Rights, query: ListImportedHealth, rows: 
 # -- the cluster
 
 
-def _ask_ca_config(rights: Rights, _: object) -> None:
+def _authorize_ca_config(rights: Rights, _: object) -> None:
     rights.require("operator", "write")
 
 
-def _ask_autopilot(rights: Rights, _: object) -> None:
+def _authorize_autopilot(rights: Rights, _: object) -> None:
     rights.require("operator", "read")
 
 
@@ -424,15 +424,15 @@ def _all(_: Store, __: Rights, ___: object, value: object) -> object:
     return value
 
 
-_ASKED: Final[Mapping[type[object], Callable[[Rights, Any], None]]] = {
-    GetKv: _ask_key,
-    MatchIntentions: _ask_match,
-    GetConfigEntry: _ask_entry,
-    GetCaConfig: _ask_ca_config,
-    GetAutopilotConfig: _ask_autopilot,
-    ListAcl: _ask_acl,
-    ListPeerings: _ask_peerings,
-    ListImportedHealth: _ask_imported,
+_QUERY_CHECKS: Final[Mapping[type[object], Callable[[Rights, Any], None]]] = {
+    GetKv: _authorize_key,
+    MatchIntentions: _authorize_match,
+    GetConfigEntry: _authorize_entry,
+    GetCaConfig: _authorize_ca_config,
+    GetAutopilotConfig: _authorize_autopilot,
+    ListAcl: _authorize_acl,
+    ListPeerings: _authorize_peerings,
+    ListImportedHealth: _authorize_imported,
 }
 
 _SEEN: Final[Mapping[type[object], Callable[[Store, Rights, Any, Any], object]]] = {

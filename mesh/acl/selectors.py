@@ -8,20 +8,20 @@ from msgspec.structs import replace
 
 from mesh.acl.rights import Rights
 from mesh.model.query import (
-    Asks,
     ListChecksInState,
     ListNodes,
     ListServiceChecks,
     ListServiceHealth,
     ListServiceNodes,
     ListServices,
+    ReadQuery,
 )
 from mesh.model.slices import Sliced, finished
 from mesh.state.scans import has_meta
 from mesh.state.store import Store
 
 
-def without_selectors(query: Asks[object]) -> Asks[object] | None:
+def without_selectors(query: ReadQuery[object]) -> ReadQuery[object] | None:
     """Return the query without its filters on tags, node metadata and health, or None if it has no such filter."""
     if isinstance(query, ListServiceHealth):
         if query.passing_only or query.tags or query.node_meta:

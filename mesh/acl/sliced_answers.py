@@ -9,13 +9,13 @@ from mesh.acl.rights import Rights
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.query import (
-    Asks,
     GetCatalogSummary,
     ListKv,
     ListKvKeys,
     ListNodeHealth,
     ListServices,
     ReadPeer,
+    ReadQuery,
     ReadTransaction,
 )
 from mesh.model.slices import Sliced, batches, fits_one_step
@@ -26,7 +26,7 @@ from mesh.state.scans import GROUP_ROWS_MAX, SCANS, OfService
 from mesh.state.store import Store
 
 
-def is_large(store: Store, rights: Rights, query: Asks[object], value: object) -> bool:
+def is_large(store: Store, rights: Rights, query: ReadQuery[object], value: object) -> bool:
     """Return whether filtering `value`, the result of `query`, takes longer than one step."""
     if isinstance(query, OfService):
         assert isinstance(value, tuple)
@@ -42,7 +42,7 @@ def _hides_nodes(rights: Rights) -> bool:
     return not isinstance(rights, Recording) and not rights.allows_all("node", "read")
 
 
-def seen(store: Store, rights: Rights, query: Asks[object], value: object) -> Sliced[tuple[Any, bool]]:
+def seen(store: Store, rights: Rights, query: ReadQuery[object], value: object) -> Sliced[tuple[Any, bool]]:
     """Return the part of `value` that the caller may read, and whether to report that ACLs removed results.
 
     If the filter needs a wider query, the result can be newer than `value`, but it still belongs to one state.
@@ -66,14 +66,14 @@ def seen(store: Store, rights: Rights, query: Asks[object], value: object) -> Sl
     return kept, is_less
 
 
-def _run(store: Store, rights: Rights, query: Asks[object]) -> Sliced[tuple[Any, bool]]:
+def _run(store: Store, rights: Rights, query: ReadQuery[object]) -> Sliced[tuple[Any, bool]]:
     """Run a query, and return the visible part of its result and whether that is less than the whole."""
     value = (yield from queries.run_in_steps(store, query)).value
     kept = yield from _visible(store, rights, query, value)
     return kept, kept is not value
 
 
-def _visible(store: Store, rights: Rights, query: Asks[object], value: object) -> Sliced[object]:
+def _visible(store: Store, rights: Rights, query: ReadQuery[object], value: object) -> Sliced[object]:
     if isinstance(query, ReadTransaction) and isinstance(value, TransactionAnswer):
         return (yield from _transaction(store, rights, query, value))
     if not isinstance(value, tuple):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from mesh.authz.policy_rules import PolicyRules
 from mesh.errors import Refused
-from mesh.model.claims import asked_claims, claim_of, provider_of
+from mesh.model.claims import claim_of, provider_of, required_claims
 from mesh.model.intention import Intention, wildcard_for
 from mesh.model.permission import REMOTE_IP, SOURCE_IP, Permission, permissions_of
 from mesh.model.token_requirement import alternatives, failures
@@ -60,7 +60,7 @@ def claims_in(rules: Iterable[SourceRule]) -> frozenset[str]:
             permissions += one.conditions
             names.update(wanted.attribute for wanted in one.value_lists())
         for permission in permissions:
-            names.update(asked_claims(permission.headers))
+            names.update(required_claims(permission.headers))
             names.update(wanted.attribute for wanted in permission.values)
     return frozenset(name for name in names if claim_of(name) is not None)
 

@@ -318,7 +318,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
     "agent.analysis.route_choice": {"OutboundSidecar": "agent.analysis.released:OutboundSidecar"},
-    "agent.api.common.family": {"ANSWER_BYTES": "agent.api.common.family:RESPONSE_OVERHEAD_BYTES"},
+    "agent.api.common.family": {
+        "ANSWER_BYTES": "agent.api.common.family:RESPONSE_OVERHEAD_BYTES",
+        "ASKED_MAX": "agent.api.common.family:REQUESTED_MAX",
+    },
     "agent.api.discovery.summaries": {
         "EXTERNAL_SOURCE": "mesh.model.summary:EXTERNAL_SOURCE",
         "summaries": "mesh.model.summary:summaries",
@@ -348,6 +351,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.checks.types.docker": {"ANSWER_BYTES_MAX": "agent.checks.types.docker:RESPONSE_BYTES_MAX"},
     "agent.checks.types.result": {"why": "agent.net.reasons:why"},
+    "agent.cli.common.failing_hops": {"ask_failing_hop": "agent.cli.common.failing_hops:find_failing_hop"},
     "agent.cli.common.output": {"counted": "mesh.errors:counted"},
     "agent.cli.diagnosis.check": {"T": "mesh.wire:T"},
     "agent.cli.observability.signals_view": {
@@ -360,6 +364,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.cluster.bootstrap": {"ANSWER_S": "agent.cluster.bootstrap:RESPONSE_S"},
     "agent.cluster.cluster_pinning": {"Allegiance": "agent.cluster.cluster_pinning:ClusterPinning"},
+    "agent.cluster.trust": {"AskedTrust": "agent.cluster.trust:RemoteTrust"},
     "agent.config.keys": {"FLAGS": "agent.config.flags:FLAGS", "Flag": "agent.config.flags:Flag"},
     "agent.dataplane.downstream.authorizer": {
         "Gate": "agent.dataplane.downstream.authorizer:Authorizer",
@@ -431,6 +436,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.http.answer_heads": {"AnswerHeads": "agent.http.answer_heads:ResponseHeadEncoder"},
     "agent.http.plain_stream": {},
     "agent.http.request": {"Answer": "agent.http.request:ResponseSpec"},
+    "agent.jwks.fetch": {"ask_address": "agent.jwks.fetch:request_url"},
+    "agent.leader.logins": {"ASKED_AGAIN_S": "agent.leader.logins:REFETCH_S"},
     "agent.leader.token_copies": {"ANSWER_S": "agent.leader.token_copies:RESPONSE_S"},
     "agent.logs": {
         "AgentLog": "agent.logs.lines:AgentLog",
@@ -451,6 +458,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.migrate.source": {"CONNECT_DISABLED": "agent.parsing.error_texts:CONNECT_DISABLED"},
     "agent.rpc.calls": {
         "BootstrapAnswer": "agent.rpc.calls:BootstrapResponse",
+        "EdgesAsked": "agent.rpc.calls:EdgesRequest",
         "JoinAnswer": "agent.rpc.calls:JoinResponse",
         "MeetAnswer": "agent.rpc.calls:RootExchangeResponse",
         "ReadAnswer": "agent.rpc.calls:ReadResponse",
@@ -466,6 +474,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "EntryKey": "mesh.traffic.effective:EntryKey",
         "RecordedEntries": "mesh.effective.recording:RecordedMapping",
     },
+    "agent.sidecars.facts": {"ASKED_AT_ONCE": "agent.sidecars.facts:CONCURRENT_QUERIES_MAX"},
     "agent.sidecars.render": {
         "EXPOSED_ENDPOINT": "mesh.proxyconfig.exposed:EXPOSED_ENDPOINT",
         "HEAD_KIB_MAX": "mesh.proxyconfig.connection_settings:HEAD_KIB_MAX",
@@ -480,6 +489,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "render": "mesh.proxyconfig.render:render",
         "with_rules": "mesh.proxyconfig.render:with_rules",
     },
+    "agent.state.backends.asking": {"AskingBackend": "agent.state.backends.asking:RpcBackend"},
     "agent.watches": {
         "ResultT": "mesh.model.steps:ResultT",
         "WAKE_BATCH": "agent.state.watches:WAKE_BATCH",
@@ -492,6 +502,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "INTEGER_MAX": "mesh.traffic.fields:INTEGER_MAX",
         "camel_cased": "mesh.effective.upstream:camel_cased",
     },
+    "mesh.dns.answers": {"Asked": "mesh.dns.answers:MeshQuestion"},
+    "mesh.dns.zone": {"AskRecursors": "mesh.dns.zone:RecursorQuery"},
     "mesh.envoy.gateway": {"chain_name": "mesh.compat.envoy_listeners:chain_name"},
     "mesh.envoy.inbound": {"add_inbound": "mesh.compat.envoy_listeners:add_inbound"},
     "mesh.envoy.outbound": {
@@ -522,13 +534,22 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.gossip.internal_queries": {"KeyAnswer": "mesh.gossip.internal_queries:KeyResponse"},
     "mesh.gossip.queries": {"ANSWER_BYTES_MAX": "mesh.gossip.queries:RESPONSE_BYTES_MAX"},
     "mesh.gossip.query_messages": {"Answer": "mesh.gossip.query_messages:QueryResponse"},
+    "mesh.model.claims": {"asked_claims": "mesh.model.claims:required_claims"},
     "mesh.model.query": {
         "Answer": "mesh.model.query:IndexedResult",
         "AnswerT": "mesh.model.query:QueryResultT",
         "AnswerT_co": "mesh.model.query:QueryResultT_co",
+        "Asks": "mesh.model.query:ReadQuery",
         "answer_codec": "mesh.model.query:result_codec",
     },
+    "mesh.model.steps": {
+        "AskDatacenters": "mesh.model.steps:DatacentersQuery",
+        "AskElsewhere": "mesh.model.steps:RemoteQuery",
+        "AskOthers": "mesh.model.steps:NonLocalQuery",
+        "ask": "mesh.model.steps:yield_query",
+    },
     "mesh.model.wan_addresses": {"AnswerT": "mesh.model.wan_addresses:ResultT"},
+    "mesh.prepared_queries": {"Asker": "mesh.prepared_queries:QueryOrigin"},
     "mesh.proxy.grpc_call": {
         "awaited_s": "mesh.proxy.http_exchange:awaited_s",
         "plan_of_call": "mesh.proxy.http_exchange:plan_of_call",
@@ -549,8 +570,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "ResponseFilter": "mesh.proxy.http_exchange:ResponseFilter",
         "Target": "mesh.proxy.http_exchange:Target",
     },
+    "mesh.proxy.probation": {"ASKED_MAX_S": "mesh.proxy.probation:RETRY_AFTER_MAX_S"},
     "mesh.proxy.replies": {"grpc_answer": "mesh.proxy.grpc_status:grpc_response"},
     "mesh.proxy.resources": {"Changes": "mesh.compat.proxy:Changes", "changes": "mesh.compat.proxy:changes"},
+    "mesh.proxy.retry": {"asked_pause_s": "mesh.proxy.retry:requested_delay_s"},
     "mesh.proxy.route_matching": {"Answer": "mesh.proxy.route_matching:LocalResponse"},
     "mesh.proxy.sidecar_config": {
         "COUNT_MAX": "mesh.proxyconfig.validation:COUNT_MAX",
@@ -567,6 +590,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "check_outbound": "mesh.proxyconfig.validation:check_outbound",
         "with_servable_upstreams": "mesh.proxyconfig.validation:with_servable_upstreams",
     },
+    "mesh.proxy.tap": {"TapAsked": "mesh.proxy.tap:TapRequest"},
     "mesh.proxyconfig.facts": {"ExposedChecks": "agent.checks.exposed:ExposedChecks"},
     "mesh.proxyconfig.upstreams": {
         "endpoint_id": "mesh.proxyconfig.endpoints:endpoint_id",
@@ -592,6 +616,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.resources.overlay": {"Overlay": "mesh.compat.overlay:Overlay"},
     "mesh.resources.rollout": {"Answers": "mesh.resources.rollout:ResponseCounts"},
     "mesh.resources.scattered": {"scattered_entries": "mesh.compat.overlay:scattered_entries"},
+    "mesh.resources.token_providers": {"asks_for_users": "mesh.resources.token_providers:tests_jwt_claims"},
     "mesh.resources.translate": {
         "Meaning": "mesh.compat.overlay:Meaning",
         "OF_SERVICES": "mesh.compat.overlay:OF_SERVICES",
@@ -601,7 +626,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "sensible": "mesh.compat.overlay:sensible",
         "stored_of": "mesh.compat.overlay:stored_of",
     },
-    "mesh.signals.report": {"answer": "mesh.signals.report:build_report"},
+    "mesh.signals.report": {
+        "SignalsAsked": "mesh.signals.report:MetricsRequest",
+        "answer": "mesh.signals.report:build_report",
+    },
     "mesh.state.queries": {"_ANSWERERS": "mesh.state.queries:_HANDLERS"},
     "mesh.traffic.consul": {
         "Chain": "mesh.traffic.chain:Chain",

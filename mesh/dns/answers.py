@@ -29,7 +29,7 @@ _VERSIONS_OF_ANY = ("ipv6", "ipv4")
 _RAW_META = "rfc1035-"  # metadata with this key prefix is served as a verbatim TXT value
 
 
-class Asked(msgspec.Struct, frozen=True):
+class MeshQuestion(msgspec.Struct, frozen=True):
     """A DNS question for a name in a domain that Mesh serves, such as `consul`.
 
     `items_max` is the most results (such as service instances) that the response may contain. If `wan_addresses` is
@@ -55,7 +55,7 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 def service_items(
-    asked: Asked, rows: Iterable[ServiceHealth], ttl: int, settings: DnsSettings
+    asked: MeshQuestion, rows: Iterable[ServiceHealth], ttl: int, settings: DnsSettings
 ) -> tuple[Item, ...] | None:
     """Return the DNS records for the service instances in `rows`, keeping their order.
 
@@ -82,7 +82,7 @@ def service_items(
     return None if row is None else tuple(items.values())
 
 
-def node_items(asked: Asked, node: Node, settings: DnsSettings) -> tuple[Item, ...]:
+def node_items(asked: MeshQuestion, node: Node, settings: DnsSettings) -> tuple[Item, ...]:
     """Return the address records of a node, and its metadata as TXT records."""
     ttl = int(settings.node_ttl_s)
     texts = _meta_records(asked.name, node, ttl)
@@ -100,71 +100,71 @@ def node_items(asked: Asked, node: Node, settings: DnsSettings) -> tuple[Item, .
     return tuple(items)
 
 
-def address_items(asked: Asked, address: IpAddress, ttl: int) -> tuple[Item, ...]:
+def address_items(asked: MeshQuestion, address: IpAddress, ttl: int) -> tuple[Item, ...]:
     """Return the A or AAAA record for `address`, or an empty tuple if the query asks for another type."""
     return (Item((address_record(asked.name, address, ttl),)),) if _has_type(asked, address) else ()
 
 
 def _service_records(
-    asked: Asked, rows: Iterable[ServiceHealth], ttl: int, settings: DnsSettings
+    question: MeshQuestion, rows: Iterable[ServiceHealth], ttl: int, settings: DnsSettings
 ) -> tuple[Item, ...] | None:
     items: dict[tuple[str, str, int], Item] = {}
     row = None
     for row in rows:
         node, service = row.node, row.service
         key = (node.node, service.address, service.port)
-        text, is_nodes = _place(row, asked)
+        text, is_nodes = _place(row, question)
         address = parse_address(text)
         if key in items or (address is None and not text):
             continue
         weight = service.weights.warning if row.status == "warning" else service.weights.passing
         additional: tuple[Record, ...] = ()
-        node_name = asked.node_name(node.node)
+        node_name = question.node_name(node.node)
         if address is None:
             target = text.rstrip(".")
         else:
-            target = node_name if is_nodes and is_domain_name(node_name) else asked.address_name(address)
+            target = node_name if is_nodes and is_domain_name(node_name) else question.address_name(address)
             additional = (address_record(target, address, ttl),)
         if settings.enable_additional_node_meta_txt and node.meta and is_domain_name(node_name):
             additional += _meta_records(node_name, node, ttl)
-        record = service_record(asked.name, target, service.port, weight, ttl)
+        record = service_record(question.name, target, service.port, weight, ttl)
         items[key] = Item((record,), additional, target if address is None else "")
-        if len(items) == asked.items_max:
+        if len(items) == question.items_max:
             break
     return None if row is None else tuple(items.values())
 
 
-def _place(row: ServiceHealth, asked: Asked) -> tuple[str, bool]:
+def _place(row: ServiceHealth, question: MeshQuestion) -> tuple[str, bool]:
     """Return the address to put in DNS records for an instance, and True if that is its node's main address.
 
     The address is an IP address or a host name. It is "" if the registered value is neither.
     """
     node, service = row.node, row.service
     tagged = {tag: one.address for tag, one in service.tagged_addresses.items()}
-    text = _of_type(service.address, tagged, asked)
+    text = _of_type(service.address, tagged, question)
     # If the service's address is the queried name itself, use the node's address to avoid a loop.
-    is_nodes = not text or text.rstrip(".").lower() == asked.name
+    is_nodes = not text or text.rstrip(".").lower() == question.name
     if is_nodes:
-        text = _of_type(node.address, node.tagged_addresses, asked)
+        text = _of_type(node.address, node.tagged_addresses, question)
     return text if parse_address(text) or is_domain_name(text) else "", is_nodes and text == node.address
 
 
-def _of_type(text: str, tagged: Mapping[str, str], asked: Asked) -> str:
+def _of_type(text: str, tagged: Mapping[str, str], question: MeshQuestion) -> str:
     """Choose the address to answer with: the tagged address for the queried IP version, or else `text`.
 
     `text` is the main address of the node or service. As in Consul, a query for a type other than A and AAAA gets the
     IPv6 tagged address if there is one.
     """
-    pool = "wan" if asked.wan_addresses else "lan"
-    for version in _VERSIONS.get(asked.type, _VERSIONS_OF_ANY) if tagged else ():
+    pool = "wan" if question.wan_addresses else "lan"
+    for version in _VERSIONS.get(question.type, _VERSIONS_OF_ANY) if tagged else ():
         found = tagged.get(f"{pool}_{version}")
         if found:
             return found
     return text
 
 
-def _has_type(asked: Asked, address: IpAddress) -> bool:
-    return asked.type in (ANY, A if address.version == 4 else AAAA)
+def _has_type(question: MeshQuestion, address: IpAddress) -> bool:
+    return question.type in (ANY, A if address.version == 4 else AAAA)
 
 
 def _alias(name: str, target: str, ttl: int) -> Item:

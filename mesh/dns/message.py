@@ -171,8 +171,8 @@ def answers_question(data: bytes, question: bytes) -> int | None:
     """
     if len(data) < _HEADER.size or data[:2] != question[:2] or not data[2] & 0x80:
         return None
-    asked = question[_HEADER.size : _question_end(question)]
-    if data[_HEADER.size : _HEADER.size + len(asked)].lower() != asked.lower():
+    question_bytes = question[_HEADER.size : _question_end(question)]
+    if data[_HEADER.size : _HEADER.size + len(question_bytes)].lower() != question_bytes.lower():
         return None
     return data[3] & 0x0F
 

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 import msgspec
 from msgspec.structs import replace
 
-from mesh.dns.answers import Asked, address_items, node_items, service_items
+from mesh.dns.answers import MeshQuestion, address_items, node_items, service_items
 from mesh.dns.message import NOERROR, NOTIMP, NXDOMAIN, REFUSED, Query, Reply
 from mesh.dns.records import (
     ANY,
@@ -39,9 +39,9 @@ from mesh.model.query import (
     of_peer,
 )
 from mesh.model.remotes import Origin
-from mesh.model.steps import AskDatacenters, AskOthers, Steps, ask, elsewhere
+from mesh.model.steps import DatacentersQuery, NonLocalQuery, Steps, elsewhere, yield_query
 from mesh.names import fold
-from mesh.prepared_queries import Asker, execute
+from mesh.prepared_queries import QueryOrigin, execute
 from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, INGRESS, TCP_ROUTE, GatewayLink, gateway_links, route_links
 
 SERVERS = "consul"  # the service under which the servers are registered
@@ -53,7 +53,7 @@ _PEER_KINDS = ("service", "connect", "virtual", "node")  # the lookups that can 
 TTL_S_MAX = 2**31 - 1  # RFC 2181 section 8
 
 
-class AskRecursors(AskOthers[tuple[Record, ...]], frozen=True):
+class RecursorQuery(NonLocalQuery[tuple[Record, ...]], frozen=True):
     """A request to resolve an external name through the recursors. The result is a tuple of Records."""
 
     name: str
@@ -84,16 +84,16 @@ class Zone:
         if zone is None and labels[-1:] != ("arpa",):
             return None if settings.recursors else Reply(REFUSED)
         apex = ".".join(zone) if zone else settings.main_zone
-        asked = Asked(query.name, query.type, apex, self.datacenter, items_max)
+        question = MeshQuestion(query.name, query.type, apex, self.datacenter, items_max)
         if zone is None:
-            items = yield from self._pointer(asked, labels)
+            items = yield from self._pointer(question, labels)
             if items is not None:
                 return Reply(items=items) if items else Reply(authority=self._authority(apex, unix_s))
             return None if settings.recursors else Reply(REFUSED)  # Mesh is not authoritative for reverse zones
         if query.type == AXFR:
             return Reply(NOTIMP)
         if query.type in (SOA, NS):
-            servers = yield from self._name_servers(asked, rng)
+            servers = yield from self._name_servers(question, rng)
             if query.type == NS:
                 return Reply(items=servers)
             beside = tuple(record for item in servers for record in item.additional)
@@ -102,8 +102,10 @@ class Zone:
                 authority=tuple(record for item in servers for record in item.answers),
             )
         names = labels[: len(labels) - len(zone)]
-        asker = Asker(self._agent_node, str(query.edns.subnet.address) if query.edns and query.edns.subnet else address)
-        lookup = _Lookup(settings, asked, asker, rng, small=query.edns is None, home=self.datacenter)
+        requester = QueryOrigin(
+            self._agent_node, str(query.edns.subnet.address) if query.edns and query.edns.subnet else address
+        )
+        lookup = _Lookup(settings, question, requester, rng, small=query.edns is None, home=self.datacenter)
         try:
             items = yield from lookup.items(names, FOLLOW_DEPTH_MAX)
         except _Missing:
@@ -127,34 +129,34 @@ class Zone:
     def _zone(self, labels: Sequence[str]) -> tuple[str, ...] | None:
         return next((zone for zone in self.settings.zones if tuple(labels[-len(zone) :]) == zone), None)
 
-    def _pointer(self, asked: Asked, labels: Sequence[str]) -> Steps[tuple[Item, ...] | None]:
+    def _pointer(self, question: MeshQuestion, labels: Sequence[str]) -> Steps[tuple[Item, ...] | None]:
         """Return the PTR record for a reverse lookup, or None if no node or service has the address.
 
         If both a node and a service have the address, the record names the node.
         """
         address = _reversed_address(labels)
-        holder = (yield from ask(FindAddress(str(address)))) if address is not None else None
+        holder = (yield from yield_query(FindAddress(str(address)))) if address is not None else None
         if holder is None:
             return None
-        if asked.type not in (PTR, ANY):
+        if question.type not in (PTR, ANY):
             return ()
-        datacenter = asked.datacenter
+        datacenter = question.datacenter
         target = f"{holder.node}.node" if holder.node else f"{holder.service}.service"
-        target = f"{target}.{datacenter}.{asked.zone}"
-        return (Item((Record(asked.name, PTR, 0, (target,)),)),) if is_domain_name(target) else None
+        target = f"{target}.{datacenter}.{question.zone}"
+        return (Item((Record(question.name, PTR, 0, (target,)),)),) if is_domain_name(target) else None
 
-    def _name_servers(self, asked: Asked, rng: random.Random) -> Steps[tuple[Item, ...]]:
-        rows = yield from ask(ListServiceHealth(SERVERS))
+    def _name_servers(self, question: MeshQuestion, rng: random.Random) -> Steps[tuple[Item, ...]]:
+        rows = yield from yield_query(ListServiceHealth(SERVERS))
         ttl = int(self.settings.node_ttl_s)
         servers: list[Item] = []
         for row in _healthy(rows, self.settings, rng):
-            name = asked.node_name(row.node.node).lower()
+            name = question.node_name(row.node.node).lower()
             if is_domain_name(name) and len(servers) < _NAME_SERVERS_MAX:
                 address = parse_address(row.node.address)
-                of_name = replace(asked, name=name, type=ANY)
+                of_name = replace(question, name=name, type=ANY)
                 glue = address_items(of_name, address, ttl) if address is not None else ()
                 beside = tuple(record for item in glue for record in item.answers)
-                servers.append(Item((Record(asked.zone, NS, ttl, (name,)),), beside))
+                servers.append(Item((Record(question.zone, NS, ttl, (name,)),), beside))
         return tuple(servers)
 
 
@@ -165,8 +167,8 @@ class _Lookup(msgspec.Struct, frozen=True):
     """
 
     settings: DnsSettings
-    asked: Asked
-    asker: Asker
+    asked: MeshQuestion
+    asker: QueryOrigin
     rng: random.Random
     small: bool
     home: str  # the datacenter of this agent
@@ -184,14 +186,14 @@ class _Lookup(msgspec.Struct, frozen=True):
         elif datacenter == self.asked.datacenter:
             found = yield from self._named(kind, names)
         else:
-            there = replace(self, asked=self._asked_in(datacenter))
+            there = replace(self, asked=self._question_in(datacenter))
             try:
                 found = yield from elsewhere(datacenter, there._named(kind, names))
             except UnknownDatacenter:
                 raise _Missing from None
         return (yield from self._followed(found, depth))
 
-    def _asked_in(self, datacenter: str) -> Asked:
+    def _question_in(self, datacenter: str) -> MeshQuestion:
         """Return the question for records of this datacenter, which determines their node names and addresses."""
         wan = self.settings.wan_addresses and datacenter != self.home
         return replace(self.asked, datacenter=datacenter, wan_addresses=wan)
@@ -202,10 +204,10 @@ class _Lookup(msgspec.Struct, frozen=True):
             case () | ("peer",) | (_, "peer"):
                 return True
             case (name,):
-                if name == self.asked.datacenter or name in (yield from ask(AskDatacenters())):
+                if name == self.asked.datacenter or name in (yield from yield_query(DatacentersQuery())):
                     return True
                 with suppress(MeshError):  # older servers reject the query, and have no peers
-                    return bool((yield from ask(ListImportedServices(name))))
+                    return bool((yield from yield_query(ListImportedServices(name))))
         return False
 
     def _named(self, kind: str, names: Sequence[str]) -> Steps[tuple[Item, ...]]:
@@ -214,7 +216,7 @@ class _Lookup(msgspec.Struct, frozen=True):
             case "node":
                 found = yield from self._node(".".join(names))
             case "virtual":
-                row = yield from ask(GetVirtualIp(remote_label(names[-1], Origin(peer=self.asked.peer))))
+                row = yield from yield_query(GetVirtualIp(remote_label(names[-1], Origin(peer=self.asked.peer))))
                 address = parse_address(row.address) if row is not None else None
                 if address is None:
                     raise _Missing
@@ -253,13 +255,13 @@ class _Lookup(msgspec.Struct, frozen=True):
         raise _Missing
 
     def _node(self, name: str) -> Steps[tuple[Item, ...]]:
-        found = yield from ask(of_peer(self.asked.peer, GetNodeServices(name)))
+        found = yield from yield_query(of_peer(self.asked.peer, GetNodeServices(name)))
         if found is None:
             raise _Missing
         return node_items(self.asked, found.node, self.settings)
 
     def _service(self, query: ListServiceHealth) -> Steps[tuple[Item, ...]]:
-        return self._instances((yield from ask(of_peer(self.asked.peer, query))), query.service)
+        return self._instances((yield from yield_query(of_peer(self.asked.peer, query))), query.service)
 
     def _instances(self, rows: Sequence[ServiceHealth], service: str) -> tuple[Item, ...]:
         ttl = self.settings.service_ttl(service)
@@ -270,23 +272,25 @@ class _Lookup(msgspec.Struct, frozen=True):
 
     def _ingress(self, service: str) -> Steps[tuple[Item, ...]]:
         """Return the instances of the ingress gateways that expose the service."""
-        entries = yield from ask(ListConfigEntries(INGRESS))
+        entries = yield from yield_query(ListConfigEntries(INGRESS))
         links = [link for link in gateway_links(entries, {INGRESS: (service,)}) if fold(link.service) == service]
-        if any(link.from_wildcard for link in links) and not (yield from ask(ListServiceHealth(service))):
+        if any(link.from_wildcard for link in links) and not (yield from yield_query(ListServiceHealth(service))):
             links = [link for link in links if not link.from_wildcard]  # a wildcard covers only existing services
         return (yield from self._gateways(links, service))
 
     def _api_gateway(self, service: str) -> Steps[tuple[Item, ...]]:
         """Return the instances of the API gateways that have a route to the service."""
-        gateways = yield from ask(ListConfigEntries(API_GATEWAY))
-        routes = (yield from ask(ListConfigEntries(HTTP_ROUTE))) + (yield from ask(ListConfigEntries(TCP_ROUTE)))
+        gateways = yield from yield_query(ListConfigEntries(API_GATEWAY))
+        routes = (yield from yield_query(ListConfigEntries(HTTP_ROUTE))) + (
+            yield from yield_query(ListConfigEntries(TCP_ROUTE))
+        )
         links = [link for link in route_links(gateways, routes) if fold(link.service) == service]
         return (yield from self._gateways(links, service))
 
     def _gateways(self, links: Sequence[GatewayLink], service: str) -> Steps[tuple[Item, ...]]:
         rows: list[ServiceHealth] = []
         for gateway, kind in sorted({(link.gateway, link.kind) for link in links}):
-            found = yield from ask(ListServiceHealth(gateway))
+            found = yield from yield_query(ListServiceHealth(gateway))
             rows += [row for row in found if row.service.kind == kind]
         return self._instances(rows, service)
 
@@ -297,8 +301,8 @@ class _Lookup(msgspec.Struct, frozen=True):
         ttl = self.settings.service_ttl(found.query.service.service)
         if found.query.dns_ttl:
             ttl = min(parse_duration_ns(found.query.dns_ttl) // 10**9, TTL_S_MAX)
-        asked = self._asked_in(found.datacenter) if found.datacenter else replace(self.asked, peer=found.peer)
-        return service_items(asked, found.rows, ttl, self.settings) or ()
+        question = self._question_in(found.datacenter) if found.datacenter else replace(self.asked, peer=found.peer)
+        return service_items(question, found.rows, ttl, self.settings) or ()
 
     def _followed(self, items: Sequence[Item], depth: int) -> Steps[tuple[Item, ...]]:
         """Resolve the host names that CNAME and SRV records point to, and add their addresses to the results.
@@ -327,7 +331,7 @@ class _Lookup(msgspec.Struct, frozen=True):
         labels = name.split(".")
         zone = next((zone for zone in self.settings.zones if tuple(labels[-len(zone) :]) == zone), None)
         if zone is None:
-            return (yield from ask(AskRecursors(name))) if self.settings.recursors else ()
+            return (yield from yield_query(RecursorQuery(name))) if self.settings.recursors else ()
         if depth < 1:
             return ()
         inner = replace(self, asked=replace(self.asked, name=name, type=ANY))

@@ -108,14 +108,14 @@ class Prober:
 
     def receive_indirect_ping(self, request: IndirectPing, source: tuple[str, int], now: float) -> None:
         """Ping the target on behalf of the requester, unless too many indirect pings are in flight."""
-        asker = _reply_endpoint(request, source)
+        requester = _reply_endpoint(request, source)
         if len(self._relays) >= RELAYS_MAX or self._relays_of.get(source, 0) >= RELAYS_PER_SOURCE_MAX:
             self._port.note(
                 "relay-limit", f"too many indirect pings in flight; dropped one from {source[0]}:{source[1]}"
             )
             return
         sequence = self._next_sequence()
-        self._relays[sequence] = _Relay(asker, request.sequence, request.nack)
+        self._relays[sequence] = _Relay(requester, request.sequence, request.nack)
         self._relays_of[source] = self._relays_of.get(source, 0) + 1
         self._port.send((host_of(request.target), request.port), self._ping(sequence, request.node))
         timeout_s = self._config.probe_timeout_s

@@ -200,17 +200,17 @@ class Queries:
         if (query.address, query.port) == (local.address, local.port):
             self.receive_answer(response)
             return
-        asker = self._membership.at((host_of(query.address), query.port)) if query.address else None
-        if asker is None:
+        requester = self._membership.at((host_of(query.address), query.port)) if query.address else None
+        if requester is None:
             return  # respond only to members, or a forged query could make the pool flood any address
         message = encode_query(response)
-        self._rumours.send(asker.endpoint, encode(User(message)))
+        self._rumours.send(requester.endpoint, encode(User(message)))
 
         def relays(record: NodeRecord) -> bool:
-            return record is not asker and record.state == NodeState.ALIVE
+            return record is not requester and record.state == NodeState.ALIVE
 
         for relay in self._membership.next_peers(min(query.relay_factor, RELAY_FACTOR_MAX), relays):
-            wrapped = encode_relay(Relay(asker.address, asker.port, message), asker.name)
+            wrapped = encode_relay(Relay(requester.address, requester.port, message), requester.name)
             self._rumours.send(relay.endpoint, encode(User(wrapped)))
 
     def _is_awaited(self, query: Query, member: Member) -> bool:

@@ -144,7 +144,7 @@ class Callers:
         self.met_unknown_key = False  # set when a JWT's key is not in its issuer's JWKS
         self._rules = tuple(rules)
         self._keys = tuple(map(_keys_of, self._rules))
-        self._asked = tuple((name.encode(), found) for name in asked if (found := claim_of(name)) is not None)
+        self._needed_claims = tuple((name.encode(), found) for name in asked if (found := claim_of(name)) is not None)
         places = {place for rule in rules for place in rule.places}
         self._headers: dict[bytes, tuple[TokenPlace, ...]] = {}
         for place in sorted(places, key=lambda one: (one.kind, one.name, one.prefix)):
@@ -245,7 +245,7 @@ class Callers:
 
     def _claims(self, rule: TokenRule, token: Token) -> Iterable[tuple[bytes, tuple[bytes, ...]]]:
         """Yield (name, values) for each claim of this issuer's JWT that the listener's authorization rules test."""
-        for name, (provider, path) in self._asked:
+        for name, (provider, path) in self._needed_claims:
             if provider != rule.provider:
                 continue
             if path:

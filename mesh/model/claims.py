@@ -87,6 +87,6 @@ def values_of(claims: object, path: tuple[str, ...]) -> tuple[bytes, ...]:
     )
 
 
-def asked_claims(matches: Iterable[NamedMatch]) -> tuple[str, ...]:
+def required_claims(matches: Iterable[NamedMatch]) -> tuple[str, ...]:
     """Return the pseudo-header names of the JWT claims that `matches` tests, leaving out ordinary headers."""
     return tuple(match.name for match in matches if match.name.startswith(_MARK))

@@ -118,7 +118,7 @@ def level_of(command: Command) -> int:
         level = max(level, _LEVELS["private keys are hidden"])
     if any(map(names_peers, written)):
         level = max(level, _LEVELS["service-intentions Peer"])
-    return max(level, _LEVELS["service-intentions JWT"]) if any(map(_asks_for_tokens, written)) else level
+    return max(level, _LEVELS["service-intentions JWT"]) if any(map(_requires_jwt, written)) else level
 
 
 def names_peers(entry: ConfigEntry) -> bool:
@@ -126,7 +126,7 @@ def names_peers(entry: ConfigEntry) -> bool:
     return entry.kind == SERVICE_INTENTIONS and any(one.get("Peer") for one in _objects([entry.body], "Sources"))
 
 
-def _asks_for_tokens(entry: ConfigEntry) -> bool:
+def _requires_jwt(entry: ConfigEntry) -> bool:
     """Return whether the entry is a service-intentions entry with a JWT requirement."""
     if entry.kind != SERVICE_INTENTIONS:
         return False

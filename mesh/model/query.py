@@ -28,24 +28,24 @@ QueryResultT_co = TypeVar("QueryResultT_co", covariant=True)
 Consistency = Literal["default", "consistent", "stale"]
 
 
-class Asks(msgspec.Struct, Generic[QueryResultT_co], frozen=True):
+class ReadQuery(msgspec.Struct, Generic[QueryResultT_co], frozen=True):
     """The base class of read queries. Its type parameter is the type of the query's result."""
 
 
-class ListNodes(Asks[tuple[Node, ...]], frozen=True, tag=True):
+class ListNodes(ReadQuery[tuple[Node, ...]], frozen=True, tag=True):
     """A query for the nodes whose metadata contains all key/value pairs in `meta`, sorted by name."""
 
     meta: dict[str, str] = {}
     near: str = ""
 
 
-class ListServices(Asks[dict[str, tuple[str, ...]]], frozen=True, tag=True):
+class ListServices(ReadQuery[dict[str, tuple[str, ...]]], frozen=True, tag=True):
     """A query for all service names, each with the sorted union of its instances' tags."""
 
     node_meta: dict[str, str] = {}
 
 
-class ListServiceNodes(Asks[tuple[ServiceNode, ...]], frozen=True, tag=True):
+class ListServiceNodes(ReadQuery[tuple[ServiceNode, ...]], frozen=True, tag=True):
     """A query for a service's instances and their nodes.
 
     If `connect` is true, it returns the service's sidecars, Connect-native instances and terminating gateways instead.
@@ -58,19 +58,19 @@ class ListServiceNodes(Asks[tuple[ServiceNode, ...]], frozen=True, tag=True):
     near: str = ""
 
 
-class GetNodeServices(Asks[NodeServices | None], frozen=True, tag=True):
+class GetNodeServices(ReadQuery[NodeServices | None], frozen=True, tag=True):
     """A query for a node and its services."""
 
     node: str
 
 
-class ListNodeChecks(Asks[tuple[Check, ...]], frozen=True, tag=True):
+class ListNodeChecks(ReadQuery[tuple[Check, ...]], frozen=True, tag=True):
     """A query for all checks on a node."""
 
     node: str
 
 
-class ListServiceChecks(Asks[tuple[Check, ...]], frozen=True, tag=True):
+class ListServiceChecks(ReadQuery[tuple[Check, ...]], frozen=True, tag=True):
     """A query for the checks of all instances of a service."""
 
     service: str
@@ -78,7 +78,7 @@ class ListServiceChecks(Asks[tuple[Check, ...]], frozen=True, tag=True):
     near: str = ""
 
 
-class ListChecksInState(Asks[tuple[Check, ...]], frozen=True, tag=True):
+class ListChecksInState(ReadQuery[tuple[Check, ...]], frozen=True, tag=True):
     """A query for the checks with a given status."""
 
     state: str  # a status or "any"; other values match nothing
@@ -86,7 +86,7 @@ class ListChecksInState(Asks[tuple[Check, ...]], frozen=True, tag=True):
     near: str = ""
 
 
-class ListServiceHealth(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True):
+class ListServiceHealth(ReadQuery[tuple[ServiceHealth, ...]], frozen=True, tag=True):
     """A query for a service's instances with their checks, sorted by node and service ID.
 
     If `passing_only` is true, it returns only the instances whose checks are all passing. With `or_unmeshed`, a Connect
@@ -102,23 +102,23 @@ class ListServiceHealth(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True):
     or_unmeshed: bool = False
 
 
-class ListNodeHealth(Asks[tuple[NodeHealth, ...]], frozen=True, tag=True):
+class ListNodeHealth(ReadQuery[tuple[NodeHealth, ...]], frozen=True, tag=True):
     """A query for nodes with their services and checks, sorted by name. If `node` is set, only for that node."""
 
     node: str = ""
 
 
-class GetCatalogSummary(Asks[CatalogSummary], frozen=True, tag=True):
+class GetCatalogSummary(ReadQuery[CatalogSummary], frozen=True, tag=True):
     """A query for a summary of each service and the number of nodes in each health status."""
 
 
-class ListCoordinates(Asks[tuple[NodeCoordinate, ...]], frozen=True, tag=True):
+class ListCoordinates(ReadQuery[tuple[NodeCoordinate, ...]], frozen=True, tag=True):
     """A query for the network coordinates of nodes, sorted by name. If `node` is set, only for that node."""
 
     node: str = ""
 
 
-class OrderByDistance(Asks[tuple[str, ...]], frozen=True, tag=True):
+class OrderByDistance(ReadQuery[tuple[str, ...]], frozen=True, tag=True):
     """A query that sorts the node names in `nodes` by estimated round-trip time from the node `near`.
 
     Nodes without a network coordinate come last, in their original order.
@@ -128,19 +128,19 @@ class OrderByDistance(Asks[tuple[str, ...]], frozen=True, tag=True):
     near: str
 
 
-class GetKv(Asks[KvEntry | None], frozen=True, tag=True):
+class GetKv(ReadQuery[KvEntry | None], frozen=True, tag=True):
     """A query for one KV entry."""
 
     key: str
 
 
-class ListKv(Asks[tuple[KvEntry, ...]], frozen=True, tag=True):
+class ListKv(ReadQuery[tuple[KvEntry, ...]], frozen=True, tag=True):
     """A query for the KV entries under a prefix, sorted by key."""
 
     prefix: str
 
 
-class ListKvKeys(Asks[tuple[str, ...]], frozen=True, tag=True):
+class ListKvKeys(ReadQuery[tuple[str, ...]], frozen=True, tag=True):
     """A query for the KV keys under a prefix, without their values.
 
     If `separator` is set, each key is cut after the first separator that follows the prefix, and duplicates are
@@ -151,40 +151,40 @@ class ListKvKeys(Asks[tuple[str, ...]], frozen=True, tag=True):
     separator: str = ""
 
 
-class GetSession(Asks[Session | None], frozen=True, tag=True):
+class GetSession(ReadQuery[Session | None], frozen=True, tag=True):
     """A query for one session."""
 
     session_id: str
 
 
-class ListSessions(Asks[tuple[Session, ...]], frozen=True, tag=True):
+class ListSessions(ReadQuery[tuple[Session, ...]], frozen=True, tag=True):
     """A query for all sessions, or those of one `node`, sorted by ID."""
 
     node: str = ""
 
 
-class ListLocks(Asks[tuple[Lock, ...]], frozen=True, tag=True):
+class ListLocks(ReadQuery[tuple[Lock, ...]], frozen=True, tag=True):
     """A query for all held locks, sorted by session and key."""
 
 
-class ReadTransaction(Asks[TransactionAnswer], frozen=True, tag=True):
+class ReadTransaction(ReadQuery[TransactionAnswer], frozen=True, tag=True):
     """A query that runs read-only transaction operations on one consistent state. It never blocks."""
 
     operations: tuple[Operation, ...]
 
 
-class ListIntentions(Asks[tuple[Intention, ...]], frozen=True, tag=True):
+class ListIntentions(ReadQuery[tuple[Intention, ...]], frozen=True, tag=True):
     """A query for all intentions, sorted by descending precedence, then source, then destination."""
 
 
-class GetIntention(Asks[Intention | None], frozen=True, tag=True):
+class GetIntention(ReadQuery[Intention | None], frozen=True, tag=True):
     """A query for the intention with exactly this source and destination."""
 
     source: str
     destination: str
 
 
-class MatchIntentions(Asks[tuple[Intention, ...]], frozen=True, tag=True):
+class MatchIntentions(ReadQuery[tuple[Intention, ...]], frozen=True, tag=True):
     """A query for the intentions that apply to the service `name`, highest precedence first.
 
     `by` is the side to match: source or destination. Intentions with `*` on that side are included.
@@ -194,38 +194,38 @@ class MatchIntentions(Asks[tuple[Intention, ...]], frozen=True, tag=True):
     name: str
 
 
-class GetConfigEntry(Asks[ConfigEntry | None], frozen=True, tag=True):
+class GetConfigEntry(ReadQuery[ConfigEntry | None], frozen=True, tag=True):
     """A query for one config entry."""
 
     kind: str
     name: str
 
 
-class ListConfigEntries(Asks[tuple[ConfigEntry, ...]], frozen=True, tag=True):
+class ListConfigEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True):
     """A query for the config entries of one kind, sorted by name."""
 
     kind: str
 
 
-class ListScopedEntries(Asks[tuple[ConfigEntry, ...]], frozen=True, tag=True):
+class ListScopedEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True):
     """A query for the config entries and resources in one scope (`mesh.model.scopes`), sorted by kind and name."""
 
     scope: str
 
 
-class ListOverriddenEntries(Asks[tuple[ConfigEntry, ...]], frozen=True, tag=True):
+class ListOverriddenEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True):
     """A query for the primary's entries that local ones override, without intentions. Older servers reject it."""
 
 
-class GetCaRoots(Asks[CaRoots], frozen=True, tag=True):
+class GetCaRoots(ReadQuery[CaRoots], frozen=True, tag=True):
     """A query for the CA roots, without private keys."""
 
 
-class GetCaConfig(Asks[CaConfig], frozen=True, tag=True):
+class GetCaConfig(ReadQuery[CaConfig], frozen=True, tag=True):
     """A query for the CA configuration, without private keys."""
 
 
-class ListVirtualIps(Asks[tuple[VirtualIp, ...]], frozen=True, tag=True):
+class ListVirtualIps(ReadQuery[tuple[VirtualIp, ...]], frozen=True, tag=True):
     """A query for the virtual IPs of all mesh services, sorted by service name.
 
     With `with_addresses`, the rows are of type `AddressedService`. Older servers ignore the field.
@@ -234,29 +234,29 @@ class ListVirtualIps(Asks[tuple[VirtualIp, ...]], frozen=True, tag=True):
     with_addresses: bool = False
 
 
-class GetVirtualIp(Asks[VirtualIp | None], frozen=True, tag=True):
+class GetVirtualIp(ReadQuery[VirtualIp | None], frozen=True, tag=True):
     """A query for the virtual IP of one service."""
 
     service: str
 
 
-class FindAddress(Asks[AddressHolder | None], frozen=True, tag=True):
+class FindAddress(ReadQuery[AddressHolder | None], frozen=True, tag=True):
     """A query for the node or service that has an IP address. Nodes take precedence."""
 
     address: str
 
 
-class GetPreparedQuery(Asks[PreparedQuery | None], frozen=True, tag=True):
+class GetPreparedQuery(ReadQuery[PreparedQuery | None], frozen=True, tag=True):
     """A query for one prepared query by ID."""
 
     query_id: str
 
 
-class ListPreparedQueries(Asks[tuple[PreparedQuery, ...]], frozen=True, tag=True):
+class ListPreparedQueries(ReadQuery[tuple[PreparedQuery, ...]], frozen=True, tag=True):
     """A query for all prepared queries, sorted by ID."""
 
 
-class ResolvePreparedQuery(Asks[PreparedQuery | None], frozen=True, tag=True):
+class ResolvePreparedQuery(ReadQuery[PreparedQuery | None], frozen=True, tag=True):
     """A query that looks up a prepared query by ID or name.
 
     If there is no exact match, it returns the template with the longest matching name prefix, with its variables filled
@@ -266,11 +266,11 @@ class ResolvePreparedQuery(Asks[PreparedQuery | None], frozen=True, tag=True):
     name: str
 
 
-class GetAutopilotConfig(Asks[AutopilotConfig], frozen=True, tag=True):
+class GetAutopilotConfig(ReadQuery[AutopilotConfig], frozen=True, tag=True):
     """A query for the autopilot settings. It returns the defaults until a leader has stored settings."""
 
 
-class ListAcl(Asks[tuple[AclRow, ...]], frozen=True, tag=True):
+class ListAcl(ReadQuery[tuple[AclRow, ...]], frozen=True, tag=True):
     """A query for the ACL objects of one kind, such as policies, sorted by ID.
 
     If `key` is set, it returns only the object with that ID or name.
@@ -280,7 +280,7 @@ class ListAcl(Asks[tuple[AclRow, ...]], frozen=True, tag=True):
     key: str = ""
 
 
-class FindAclToken(Asks[AclToken | None], frozen=True, tag=True):
+class FindAclToken(ReadQuery[AclToken | None], frozen=True, tag=True):
     """A query for the ACL token with a given secret."""
 
     secret: str
@@ -289,32 +289,32 @@ class FindAclToken(Asks[AclToken | None], frozen=True, tag=True):
         return "FindAclToken(...)"
 
 
-class GetAclMode(Asks[AclMode], frozen=True, tag=True):
+class GetAclMode(ReadQuery[AclMode], frozen=True, tag=True):
     """A query for the cluster's ACL mode (off, warn or deny) and default policy.
 
     As a blocking query, it also returns after any change that could affect an existing token's permissions.
     """
 
 
-class GetIntentionDefault(Asks[IntentionAction | None], frozen=True, tag=True):
+class GetIntentionDefault(ReadQuery[IntentionAction | None], frozen=True, tag=True):
     """A query for the default intention policy. The result is None while a new cluster is being set up."""
 
 
-class ListMeshGateways(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True):
+class ListMeshGateways(ReadQuery[tuple[ServiceHealth, ...]], frozen=True, tag=True):
     """A query for this datacenter's mesh gateways, sorted by node and service ID. Older servers reject it."""
 
 
-class ListRemoteClusters(Asks[tuple[RemoteCluster, ...]], frozen=True, tag=True):
+class ListRemoteClusters(ReadQuery[tuple[RemoteCluster, ...]], frozen=True, tag=True):
     """A query for the other datacenters and the peers, sorted by origin. Older servers reject it."""
 
 
-class ListImportedServices(Asks[tuple[ImportedService, ...]], frozen=True, tag=True):
+class ListImportedServices(ReadQuery[tuple[ImportedService, ...]], frozen=True, tag=True):
     """A query for the services that peers export to this cluster, sorted by peer and name, without their indexes."""
 
     peer: str = ""  # empty: all peers
 
 
-class ListImportedHealth(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True):
+class ListImportedHealth(ReadQuery[tuple[ServiceHealth, ...]], frozen=True, tag=True):
     """A query for the last known instances of a remote cluster's service, sorted by node and service ID.
 
     With `connect` these are the instances that sidecars can call, and otherwise the applications, which only peers
@@ -326,7 +326,7 @@ class ListImportedHealth(Asks[tuple[ServiceHealth, ...]], frozen=True, tag=True)
     connect: bool = True
 
 
-class ListPeerings(Asks[tuple[PeeringReport, ...]], frozen=True, tag=True):
+class ListPeerings(ReadQuery[tuple[PeeringReport, ...]], frozen=True, tag=True):
     """A query for the cluster peerings, sorted by name. Older servers reject it."""
 
     name: str = ""  # empty: all
@@ -345,7 +345,7 @@ CatalogQuery = (
 )
 
 
-class ReadPeer(Asks[object], frozen=True, tag=True):
+class ReadPeer(ReadQuery[object], frozen=True, tag=True):
     """A catalog query about the services that a peer exports to this cluster. An unknown peer has none.
 
     The peer is not a field of the catalog queries, because older servers would ignore it and return local rows.
@@ -355,9 +355,9 @@ class ReadPeer(Asks[object], frozen=True, tag=True):
     query: CatalogQuery
 
 
-def of_peer(peer: str, query: Asks[QueryResultT]) -> Asks[QueryResultT]:
+def of_peer(peer: str, query: ReadQuery[QueryResultT]) -> ReadQuery[QueryResultT]:
     """Return a catalog query for a peer's services, or the query itself if `peer` is empty."""
-    return cast(Asks[QueryResultT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
+    return cast(ReadQuery[QueryResultT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
 
 
 Query = (
@@ -457,7 +457,7 @@ _RESULT_CODECS: dict[type[object], Codec[object]] = {
 _ADDRESSED_SERVICES: Codec[tuple[AddressedService, ...]] = Codec(tuple[AddressedService, ...])
 
 
-def result_codec(query: Asks[QueryResultT]) -> Codec[QueryResultT]:
+def result_codec(query: ReadQuery[QueryResultT]) -> Codec[QueryResultT]:
     """Return the codec for sending the query's result over RPC."""
     if isinstance(query, ReadPeer):
         return cast(Codec[QueryResultT], _RESULT_CODECS[type(query.query)])

@@ -8,30 +8,30 @@ from collections.abc import Generator
 from typing import TypeAlias, TypeVar, cast
 
 from mesh.errors import MeshError
-from mesh.model.query import Asks, QueryResultT, QueryResultT_co
+from mesh.model.query import QueryResultT, QueryResultT_co, ReadQuery
 
 ResultT = TypeVar("ResultT")
-Steps: TypeAlias = Generator[Asks[object], object, ResultT]
+Steps: TypeAlias = Generator[ReadQuery[object], object, ResultT]
 
 
-class AskOthers(Asks[QueryResultT_co], frozen=True):
+class NonLocalQuery(ReadQuery[QueryResultT_co], frozen=True):
     """The base class of queries that need more than the local state, such as a remote datacenter or a recursor."""
 
 
-class AskDatacenters(AskOthers[tuple[str, ...]], frozen=True):
+class DatacentersQuery(NonLocalQuery[tuple[str, ...]], frozen=True):
     """A query for all known datacenters: the local one first, then the others by distance."""
 
 
-class AskElsewhere(AskOthers[object], frozen=True):
+class RemoteQuery(NonLocalQuery[object], frozen=True):
     """A query to run in a remote datacenter. It can raise UnknownDatacenter or DatacenterAway."""
 
     datacenter: str
-    query: Asks[object]
+    query: ReadQuery[object]
 
 
-def ask(query: Asks[QueryResultT]) -> Steps[QueryResultT]:
+def yield_query(query: ReadQuery[QueryResultT]) -> Steps[QueryResultT]:
     """Yield one query and return its typed result: `rows = yield from ask(ListNodes())`."""
-    return cast(QueryResultT, (yield cast(Asks[object], query)))
+    return cast(QueryResultT, (yield cast(ReadQuery[object], query)))
 
 
 def elsewhere(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
@@ -40,13 +40,13 @@ def elsewhere(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
     A query that is already addressed to a datacenter is passed on unchanged.
     """
     try:
-        asked = next(steps)
+        query = next(steps)
         while True:
             try:
-                result = yield asked if isinstance(asked, AskElsewhere) else AskElsewhere(datacenter, asked)
+                result = yield query if isinstance(query, RemoteQuery) else RemoteQuery(datacenter, query)
             except MeshError as error:
-                asked = steps.throw(error)
+                query = steps.throw(error)
             else:
-                asked = steps.send(result)
+                query = steps.send(result)
     except StopIteration as done:
         return cast(ResultT, done.value)

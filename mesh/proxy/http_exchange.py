@@ -226,8 +226,8 @@ def awaited_s(plan: Plan, request: RequestHead) -> float:
 
 def plan_of_call(plan: Plan, request: RequestHead) -> Plan:
     """Return the plan for a gRPC call. Only an explicitly configured route timeout caps the caller's deadline."""
-    asked_s = deadline_s(request)
-    if not asked_s and not plan.until_head and plan.idle_is_set:
+    requested_s = deadline_s(request)
+    if not requested_s and not plan.until_head and plan.idle_is_set:
         return plan
     plan = plan.copy()
     if plan.until_head:
@@ -235,8 +235,8 @@ def plan_of_call(plan: Plan, request: RequestHead) -> Plan:
         plan.until_head = False
     if not plan.idle_is_set:
         plan.idle_s = max(CALL_IDLE_TIMEOUT_S, plan.request_timeout_s)
-    if asked_s:
-        plan.call_s = min(asked_s, plan.request_timeout_s) if plan.request_timeout_s else asked_s
+    if requested_s:
+        plan.call_s = min(requested_s, plan.request_timeout_s) if plan.request_timeout_s else requested_s
         plan.request_timeout_s = 0.0
     return plan
 

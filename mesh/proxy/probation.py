@@ -16,7 +16,7 @@ from mesh.traffic.policy import Probation
 WINDOW_S = 10.0
 BUCKETS = 10
 REQUESTS_MIN = 5  # in the window, before its success rate is evaluated
-ASKED_MAX_S = 300.0  # the longest Retry-After that may extend the first penalty
+RETRY_AFTER_MAX_S = 300.0  # the longest Retry-After that may extend the first penalty
 
 GateState = Literal["open", "shut", "probation"]
 Outcome = Literal["success", "failure", "limited"]  # limited: the endpoint reports that it is overloaded
@@ -73,7 +73,17 @@ class ProbationGate:
     has changed, the owner notifies the balancer.
     """
 
-    __slots__ = ("_asked_s", "_failures", "_penalties", "_policy", "_rng", "_window", "state", "usable", "wakes_at")
+    __slots__ = (
+        "_failures",
+        "_penalties",
+        "_policy",
+        "_retry_after_s",
+        "_rng",
+        "_window",
+        "state",
+        "usable",
+        "wakes_at",
+    )
 
     def __init__(self, policy: Probation, rng: random.Random, *, now: float) -> None:
         self.state: GateState = "open"
@@ -83,7 +93,7 @@ class ProbationGate:
         self._rng = rng
         self._failures = 0
         self._penalties = 0  # since the gate was last open
-        self._asked_s = 0.0
+        self._retry_after_s = 0.0
         self._window = _Window(now) if policy.success_rate_min > 0.0 else None
 
     def set_policy(self, policy: Probation, now: float) -> None:
@@ -136,13 +146,13 @@ class ProbationGate:
         self.wakes_at = _NEVER
         return True
 
-    def _counted(self, outcome: Outcome, now: float, asked_s: float) -> bool:
+    def _counted(self, outcome: Outcome, now: float, requested_s: float) -> bool:
         policy, window = self._policy, self._window
         self._failures = self._failures + 1 if outcome == "failure" else 0
         if window is not None:
             window.add(success=outcome == "success", now=now)
             if outcome == "limited":
-                self._asked_s = max(self._asked_s, min(asked_s, ASKED_MAX_S))
+                self._retry_after_s = max(self._retry_after_s, min(requested_s, RETRY_AFTER_MAX_S))
         tripped = 0 < policy.failures <= self._failures
         if not tripped and (window is None or not window.below(policy.success_rate_min)):
             return False
@@ -165,5 +175,5 @@ class ProbationGate:
         self._penalties += 1
         self.state = "shut"
         self.usable = False
-        self.wakes_at = now + max(penalty, self._asked_s)
-        self._asked_s = 0.0
+        self.wakes_at = now + max(penalty, self._retry_after_s)
+        self._retry_after_s = 0.0

@@ -182,12 +182,12 @@ class RetryRules:
         """Return the seconds to wait before retry N, counted from 1.
 
         The backoff is uniform in [0, 2**(N - 1) * base), within the policy's minimum and maximum. With
-        `honor_retry_after`, it is 1 to 1.5 times the delay that the response asks for (see `asked_pause_s`).
+        `honor_retry_after`, it is 1 to 1.5 times the delay that the response asks for (see `requested_delay_s`).
         """
         if head is not None and self.honor_retry_after:
-            asked = asked_pause_s(head, unix_now)
-            if asked > 0.0:
-                return max(self._min_s, asked * (1.0 + 0.5 * rng.random()))
+            requested_s = requested_delay_s(head, unix_now)
+            if requested_s > 0.0:
+                return max(self._min_s, requested_s * (1.0 + 0.5 * rng.random()))
         # Past 2**30 the maximum has long been reached.
         return max(self._min_s, rng.random() * min((1 << min(retry_number - 1, 30)) * self._base_s, self._max_s))
 
@@ -287,7 +287,7 @@ def _number(value: bytes | None) -> int | None:
     return int(value) if value is not None and value.isdigit() and len(value) <= 15 else None
 
 
-def asked_pause_s(head: ResponseHead, unix_now: float) -> float:
+def requested_delay_s(head: ResponseHead, unix_now: float) -> float:
     """Return the delay that a response requests by Retry-After (seconds) or else X-RateLimit-Reset (Unix time).
 
     Return 0 if it requests none, or more than RETRY_AFTER_MAX_S.

@@ -67,7 +67,7 @@ class TapRecord(msgspec.Struct, frozen=True, rename="pascal"):
     node: str = ""
 
 
-class TapAsked(msgspec.Struct, frozen=True):
+class TapRequest(msgspec.Struct, frozen=True):
     """A poll for the requests that ended since the last poll with this key.
 
     The first poll starts the tap. `bytes_max` limits the size of an agent's response.

@@ -30,7 +30,7 @@ from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
 from mesh.proxyconfig.facts import SidecarFacts
 from mesh.proxyconfig.remote_trust import calling_peers
 from mesh.proxyconfig.upstreams import needs_http2, supported
-from mesh.resources.token_providers import asks_for_users, providers_in, providers_named, with_keys
+from mesh.resources.token_providers import providers_in, providers_named, tests_jwt_claims, with_keys
 from mesh.traffic.consul import path_match_of
 from mesh.traffic.effective import Entries, is_http_like
 from mesh.traffic.entries.defaults import MeshEntry, ServiceDefaults
@@ -123,7 +123,7 @@ def token_issuers(facts: SidecarFacts, inbound: InboundListener | None, warnings
     if not _http_ports(inbound):
         return ()
     named = facts.workload.token_providers
-    if not named and asks_for_users(rules):
+    if not named and tests_jwt_claims(rules):
         warnings.append("authorization policies test JWT claims, but no RequestAuthentication selects this service")
     return (*named, *providers_named(providers_in(rules), facts.config.entries, warnings))
 

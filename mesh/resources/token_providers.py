@@ -111,7 +111,7 @@ def providers_in(rules: Iterable[SourceRule]) -> tuple[str, ...]:
     return tuple(sorted({provider_of(name) for name in claims_in(rules)} - {""}))
 
 
-def asks_for_users(rules: Iterable[SourceRule]) -> bool:
+def tests_jwt_claims(rules: Iterable[SourceRule]) -> bool:
     """Return whether the rules test claims of JWTs that a RequestAuthentication verifies."""
     return any(not provider_of(name) for name in claims_in(rules))
 

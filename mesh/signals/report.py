@@ -13,7 +13,7 @@ from mesh.signals.memory import Edge, Memory
 EDGES_MAX = 20_000  # per agent, busiest first; about 2 MB
 
 
-class SignalsAsked(msgspec.Struct, frozen=True):
+class MetricsRequest(msgspec.Struct, frozen=True):
     """A request for an agent's traffic metrics of the last `window_s` seconds, by caller and service.
 
     If `window_s` is 0, the request is instead for the per-minute totals of the last hour. These cover `service`, or all
@@ -62,7 +62,7 @@ class Signals(msgspec.Struct, frozen=True):
     egress: tuple[EgressRow, ...] | None = None  # None unless it was requested; older agents never report it
 
 
-def build_report(memory: Memory, asked: SignalsAsked) -> Signals:
+def build_report(memory: Memory, asked: MetricsRequest) -> Signals:
     """Build one agent's traffic report from its history of request counts.
 
     A caller and service that had traffic in the last hour, but not in the requested window, appear with zero counts.

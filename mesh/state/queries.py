@@ -14,7 +14,6 @@ from mesh.model.intention import WILDCARD
 from mesh.model.kv import Lock
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, PeeringReport, exports_by_peer
 from mesh.model.query import (
-    Asks,
     FindAclToken,
     GetAclMode,
     GetAutopilotConfig,
@@ -50,6 +49,7 @@ from mesh.model.query import (
     MatchIntentions,
     OrderByDistance,
     QueryResultT,
+    ReadQuery,
     ResolvePreparedQuery,
 )
 from mesh.model.session import Session
@@ -106,19 +106,19 @@ class Reading(msgspec.Struct, Generic[ValueT], frozen=True):
     watch_keys: tuple[WatchKey, ...]
 
 
-def run(store: Store, query: Asks[QueryResultT]) -> Reading[QueryResultT]:
+def run(store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
     """Run any query of `mesh.model.query` on the store."""
     reading: Reading[QueryResultT] = _HANDLERS[type(query)](store, query)
     return reading
 
 
-def is_large(store: Store, query: Asks[object]) -> bool:
+def is_large(store: Store, query: ReadQuery[object]) -> bool:
     """Return whether the query takes too long for `run` on an event loop. Use `run_in_steps` for such a query."""
     scan = SCANS.get(type(query))
     return scan is not None and scan.is_large(store, query)
 
 
-def position(store: Store, query: Asks[object]) -> Reading[None]:
+def position(store: Store, query: ReadQuery[object]) -> Reading[None]:
     """Return the index and the watch keys that `run` would return, without computing a large result."""
     scan = SCANS.get(type(query))
     if scan is None:
@@ -128,7 +128,7 @@ def position(store: Store, query: Asks[object]) -> Reading[None]:
     return _reading(None, index, *watch_keys)
 
 
-def run_in_steps(store: Store, query: Asks[QueryResultT]) -> Sliced[Reading[QueryResultT]]:
+def run_in_steps(store: Store, query: ReadQuery[QueryResultT]) -> Sliced[Reading[QueryResultT]]:
     """Run any query in steps, between which the store may change. The result and its index belong to one state."""
     scan = SCANS.get(type(query))
     if scan is None:
@@ -139,7 +139,7 @@ def run_in_steps(store: Store, query: Asks[QueryResultT]) -> Sliced[Reading[Quer
     return _reading((yield from scan.value(store, query)), index, *watch_keys)
 
 
-def _scanned(store: Store, query: Asks[QueryResultT]) -> Reading[QueryResultT]:
+def _scanned(store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
     return finished(run_in_steps(store, query))
 
 

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import cast
 
 from mesh.errors import ProtocolError
-from mesh.model.query import Asks, result_codec
+from mesh.model.query import ReadQuery, result_codec
 from mesh.model.slices import Sliced
 from mesh.subscriptions.deltas import applied
 from mesh.subscriptions.messages import EVENTS, Batch, Rejection, Request, Subscribe, Topic, Update, digest_of
@@ -32,7 +32,7 @@ class View:
         """Create the view, without a result. `encoded` is the encoding of `topic`."""
         self.encoded = encoded
         self.topic_id = digest_of(encoded)
-        self.codec = result_codec(cast(Asks[object], topic.query))
+        self.codec = result_codec(cast(ReadQuery[object], topic.query))
         self.value: object = None
         self.digest = b""
         self.index = 0

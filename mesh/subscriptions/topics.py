@@ -39,7 +39,7 @@ _SUBSCRIBABLE: Final = frozenset(
 )
 
 
-def is_subscribable(query: q.Asks[object]) -> bool:
+def is_subscribable(query: q.ReadQuery[object]) -> bool:
     """Return whether the query can be a topic. One that sorts by distance cannot: coordinates wake no watcher."""
     return type(query) in _SUBSCRIBABLE and not getattr(query, "near", "")
 

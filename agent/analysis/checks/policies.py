@@ -35,7 +35,7 @@ from mesh.resources.kinds import KINDS
 from mesh.resources.mesh_wide import WorkloadPolicies, fails_closed, workload_policies
 from mesh.resources.names import ROOT_NAMESPACE
 from mesh.resources.schema import judge, path_of
-from mesh.resources.token_providers import asks_for_users
+from mesh.resources.token_providers import tests_jwt_claims
 from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS, SELECTING_KINDS, dropped_fields
 from mesh.state.validation import intentions_of
@@ -302,7 +302,7 @@ def _of_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads
         yield "needs-http", text, "set Protocol to http in the service-defaults, or narrow the selector"
     first = next(iter(inspected), None)
     rules = alone.workload(first.service, first.labels).rules((), port=first.port, default_allow=True) if first else ()
-    if asks_for_users(rules):
+    if tests_jwt_claims(rules):
         settings = workloads.config.workload
         if lacking := {one.service for one in inspected if not settings(one.service, one.labels).token_providers}:
             named = some_names(lacking)

@@ -35,9 +35,9 @@ def of_intention_policies(own: Own, members: Sequence[Member]) -> Iterator[Findi
     """Report the agents whose default intention policy differs from the cluster's, or is unknown."""
     agents = [one for one in members if one.status in _PRESENT and VERSION_TAG in one.tags]
     settings = {one.name: one.tags.get(INTENTIONS_TAG, "") for one in agents}
-    asked = own.debug_config.get("NodeName")
-    if settings.get(str(asked)) == "":  # an older release reports its policy only through its own API
-        settings[str(asked)] = own.debug_config.get("DefaultIntentionPolicy", "")
+    request = own.debug_config.get("NodeName")
+    if settings.get(str(request)) == "":  # an older release reports its policy only through its own API
+        settings[str(request)] = own.debug_config.get("DefaultIntentionPolicy", "")
     allowing, denying, older = (
         sorted(name for name, setting in settings.items() if setting == value) for value in ("allow", "deny", "")
     )

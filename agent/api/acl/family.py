@@ -60,11 +60,11 @@ class AclFamily(StateFamily):
 
     def _where_there_are_acls(self, inner: Handler) -> Handler:
         def handler(request: ApiRequest) -> Reply:
-            return self._ask_first(inner, request) if self._mode() == "off" else inner(request)
+            return self._check_acls_enabled(inner, request) if self._mode() == "off" else inner(request)
 
         return handler
 
-    async def _ask_first(self, inner: Handler, request: ApiRequest) -> ApiResponse:
+    async def _check_acls_enabled(self, inner: Handler, request: ApiRequest) -> ApiResponse:
         """Ask the servers whether ACLs are enabled, and if so run the route handler `inner`. Raise AclDisabled if not.
 
         The servers are asked because the agent's own copy of the ACL mode can be outdated just after ACLs are enabled.

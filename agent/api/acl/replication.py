@@ -42,7 +42,7 @@ class ReplicationApi(AclFamily):
         ask: Callable[[AclCopyCall], Awaitable[AclCopyReport]],
     ) -> None:
         super().__init__(backend, datacenter, runtime, mode=mode)
-        self._ask = ask
+        self._call = ask
 
     @route(
         "GET /v1/acl/replication",
@@ -51,7 +51,7 @@ class ReplicationApi(AclFamily):
         answer=Replication,
     )
     async def _get(self, _: ApiRequest) -> ApiResponse:
-        report = await self._ask(AclCopyCall())
+        report = await self._call(AclCopyCall())
         is_copied = bool(report.datacenter)
         shape: Replication = {
             "Enabled": is_copied,

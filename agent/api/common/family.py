@@ -30,7 +30,7 @@ from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.errors import CODE_HEADER, Code, MeshError
 from mesh.model.acl import ANONYMOUS_SECRET
-from mesh.model.query import Asks, QueryResultT, ReadMeta, ReadOptions
+from mesh.model.query import QueryResultT, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.slices import Sliced, fits_one_step
 
 RowT = TypeVar("RowT")
@@ -43,7 +43,7 @@ KEPT_MIN = 256  # this many responses stay cached regardless of size (up to 32 M
 RESPONSE_OVERHEAD_BYTES = (
     1024  # overhead per cached response; its body counts twice because the encoded form is kept too
 )
-ASKED_MAX = KEPT_BYTES_MAX // RESPONSE_OVERHEAD_BYTES
+REQUESTED_MAX = KEPT_BYTES_MAX // RESPONSE_OVERHEAD_BYTES
 SHARED_BYTES_MAX = 64 * 1024 * 1024  # large bodies that one endpoint family keeps for a second, for identical requests
 _PLAIN_FILTER_CHARS_MAX = 256  # a longer `?filter=`, or one with a regular expression, always runs in slices
 
@@ -99,7 +99,7 @@ class Given:
     def __init__(self) -> None:
         self._responses: OrderedDict[int, tuple[object, ApiResponse]] = OrderedDict()  # oldest first
         self._bytes = 0
-        self._asked: set[int] = set()  # IDs of the values that were requested before
+        self._requested: set[int] = set()  # IDs of the values that were requested before
 
     def response(self, value: ValueT, headers: TextHeaders, shape: Callable[[ValueT], object]) -> ApiResponse:
         """Convert the query result `value` with the function `shape`, and return it as a JSON response.
@@ -112,7 +112,7 @@ class Given:
     def keep(self, value: object, response: ApiResponse) -> ApiResponse:
         """Cache the response for a query result if it is small and was requested before, and return it."""
         is_new = id(value) not in self._responses
-        if is_new and self._is_asked_again(id(value)) and len(response.body) <= BODY_KEPT_BYTES_MAX:
+        if is_new and self._is_repeated(id(value)) and len(response.body) <= BODY_KEPT_BYTES_MAX:
             self._responses[id(value)] = (value, response)  # holding `value` prevents reuse of its ID
             self._bytes += _kept_bytes(response)
             while self._bytes > KEPT_BYTES_MAX and len(self._responses) > KEPT_MIN:
@@ -131,17 +131,17 @@ class Given:
         self._responses[id(value)] = (value, response)
         return response
 
-    def _is_asked_again(self, value_id: int) -> bool:
+    def _is_repeated(self, value_id: int) -> bool:
         """Record that a query result was requested, and return whether it had already been requested recently.
 
         `value_id` is the `id()` of the result. Only results that are requested repeatedly are cached, so that a scan
         over many different objects does not evict them.
         """
-        if value_id in self._asked:
+        if value_id in self._requested:
             return True
-        if len(self._asked) >= ASKED_MAX:
-            self._asked.clear()
-        self._asked.add(value_id)
+        if len(self._requested) >= REQUESTED_MAX:
+            self._requested.clear()
+        self._requested.add(value_id)
         return False
 
 
@@ -173,7 +173,7 @@ class StateFamily(Endpoints):
         return self._node_name if near == "_agent" else near
 
     def _respond(
-        self, request: ApiRequest, query: Asks[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
+        self, request: ApiRequest, query: ReadQuery[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> Reply:
         """Run a state query and return the response that the function `respond` builds from its result.
 
@@ -183,11 +183,11 @@ class StateFamily(Endpoints):
         return self._respond_async(request, query, respond) if found is None else respond(*found)
 
     async def _respond_async(
-        self, request: ApiRequest, query: Asks[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
+        self, request: ApiRequest, query: ReadQuery[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> ApiResponse:
         return await ready(respond(*await self._read(request, query)))
 
-    def _at_hand(self, request: ApiRequest, query: Asks[QueryResultT]) -> tuple[QueryResultT, ReadResult] | None:
+    def _at_hand(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> tuple[QueryResultT, ReadResult] | None:
         """Run a state query without waiting, and return its result and metadata. Return None if it would have to wait.
 
         Most reads on a server need no waiting. Raise InvalidRequest for invalid read options.
@@ -201,7 +201,7 @@ class StateFamily(Endpoints):
         meta = _told(request, result.meta) if result.meta.is_less else result.meta
         return result.value, ReadResult(meta, options)
 
-    async def _read(self, request: ApiRequest, query: Asks[QueryResultT]) -> tuple[QueryResultT, ReadResult]:
+    async def _read(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> tuple[QueryResultT, ReadResult]:
         """Run a state query with the request's ACL token and read options, and return its result and metadata.
 
         Raise InvalidRequest for invalid parameters, Unreachable if no server can be reached, and NoLeader if the read
@@ -218,7 +218,7 @@ class StateFamily(Endpoints):
         return result.value, ReadResult(_told(request, result.meta), options)
 
     def _respond_with_rows(
-        self, request: ApiRequest, query: Asks[tuple[RowT, ...]], shape: Callable[[RowT], ShapeT], kind: RowKind
+        self, request: ApiRequest, query: ReadQuery[tuple[RowT, ...]], shape: Callable[[RowT], ShapeT], kind: RowKind
     ) -> Reply:
         """Run a state query and respond with its results as a JSON list, filtered by `?filter=` if that is given.
 
@@ -232,7 +232,7 @@ class StateFamily(Endpoints):
     async def _list_of(
         self,
         request: ApiRequest,
-        query: Asks[tuple[RowT, ...]],
+        query: ReadQuery[tuple[RowT, ...]],
         shape: Callable[[RowT], Any],
         kind: RowKind | None = None,
     ) -> ApiResponse:
@@ -296,7 +296,7 @@ class StateFamily(Endpoints):
     async def _when_any_changed(
         self,
         request: ApiRequest,
-        queries: Sequence[Asks[object]],
+        queries: Sequence[ReadQuery[object]],
         *reads: Callable[[Backend, ReadOptions], Awaitable[object]],
         options: ReadOptions | None = None,
     ) -> ReadOptions:
@@ -333,7 +333,7 @@ async def ready(reply: Reply) -> ApiResponse:
     return reply if isinstance(reply, ApiResponse) else await reply
 
 
-def _read_of(query: Asks[object], backend: Backend, options: ReadOptions) -> Awaitable[object]:
+def _read_of(query: ReadQuery[object], backend: Backend, options: ReadOptions) -> Awaitable[object]:
     return backend.read(query, options)
 
 

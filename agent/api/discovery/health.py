@@ -7,7 +7,7 @@ from agent.api.common.shapes import check_shape, service_health_shape
 from agent.http.permission import by_agent, readable
 from agent.http.request import READ, ApiRequest, ApiResponse, Reply
 from mesh.model.check import Check
-from mesh.model.query import Asks, ListChecksInState, ListNodeChecks, ListServiceChecks, ListServiceHealth, of_peer
+from mesh.model.query import ListChecksInState, ListNodeChecks, ListServiceChecks, ListServiceHealth, ReadQuery, of_peer
 
 _INSTANCES = (*READ, "filter", "near", "node-meta", "passing", "peer", "tag")
 
@@ -51,7 +51,7 @@ class HealthApi(StateFamily):
         query = ListChecksInState(state, request.params.node_meta(), self._near(request))
         return await self._checks_of(request, query)
 
-    async def _checks_of(self, request: ApiRequest, query: Asks[tuple[Check, ...]]) -> ApiResponse:
+    async def _checks_of(self, request: ApiRequest, query: ReadQuery[tuple[Check, ...]]) -> ApiResponse:
         peer = request.params.get("peer")
         return await self._list_of(request, of_peer(peer, query), lambda row: check_shape(row, peer), "check")
 

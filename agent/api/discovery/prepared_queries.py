@@ -31,14 +31,14 @@ from mesh.model.prepared_query import (
     require_affordable,
 )
 from mesh.model.query import (
-    Asks,
     GetPreparedQuery,
     ListPreparedQueries,
     ReadMeta,
+    ReadQuery,
     ResolvePreparedQuery,
 )
 from mesh.names import fold
-from mesh.prepared_queries import Asker, execute
+from mesh.prepared_queries import QueryOrigin, execute
 from mesh.state.prepared_queries import is_query_id
 
 _FIELDS = ("ID", "Name", "Session", "Token", "Template", "Service", "DNS", "CreateIndex", "ModifyIndex")
@@ -185,7 +185,7 @@ class PreparedQueriesApi(StateFamily):
         options = replace(request.read_options(), min_index=0)  # execution never blocks
         meta, backend = ReadMeta(1), self._backend(request)
 
-        async def read(query: Asks[object]) -> object:
+        async def read(query: ReadQuery[object]) -> object:
             nonlocal meta, backend
             read_result = await read_anywhere(backend, query, options)
             backend = with_captured(backend, read_result.value)
@@ -194,7 +194,7 @@ class PreparedQueriesApi(StateFamily):
 
         steps = execute(
             request.capture("query"),
-            Asker(self._node, _address(request)),
+            QueryOrigin(self._node, _address(request)),
             self._rng,
             near=request.params.get("near"),
             connect=bool(request.params.get("connect")) and request.params.flag("connect"),

@@ -56,11 +56,11 @@ class AgentMaintenanceApi(Endpoints):
         others=(NOT_FOUND,),
     )
     async def _of_service(self, request: ApiRequest) -> ApiResponse:
-        asked = request.capture("id", "Missing service ID")
+        requested = request.capture("id", "Missing service ID")
         _enable(request)  # validate `enable` before the service ID, as Consul does
-        service = self._state.service(asked)
+        service = self._state.service(requested)
         if service is None:
-            raise unknown_service(asked)
+            raise unknown_service(requested)
         request.rights.require("service", "write", service.service)
         service_id = service.service_id
         result = await self._switch(request, SERVICE_MAINTENANCE_PREFIX + service_id, "service", service_id)

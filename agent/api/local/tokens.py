@@ -79,12 +79,12 @@ class AgentTokensApi(Endpoints):
     def _authorize(self, request: ApiRequest) -> ApiResponse:
         # Not async: the mode must be read together with `request.rights`, which allow everything while ACLs are off.
         self._require_acls()
-        asked = request.json()
-        if not isinstance(asked, list) or len(asked) > QUESTIONS_MAX:
+        requested = request.json()
+        if not isinstance(requested, list) or len(requested) > QUESTIONS_MAX:
             raise InvalidRequest(f"the request body must be a list of at most {QUESTIONS_MAX} permissions to check")
         rights = request.rights
         found: list[Question] = []
-        for item in asked:
+        for item in requested:
             fields = Fields(item, ("Resource", "Segment", "Access", "Namespace", "Partition"))
             resource, access, name = fields.text("Resource"), fields.text("Access"), fields.text("Segment")
             if resource not in RESOURCES or access not in get_args(Access):

@@ -14,7 +14,7 @@ from agent.http.request import ApiRequest, ApiResponse, ResponseSpec
 from agent.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.errors import Refused
-from mesh.proxy.tap import TapAsked, TapFilter, TapRecord
+from mesh.proxy.tap import TapFilter, TapRecord, TapRequest
 
 INTERVAL_S = 0.5  # how often to poll all agents
 
@@ -55,7 +55,7 @@ class _Look:
 
     def __init__(self, gather: Gather, key: str, wanted: TapFilter) -> None:
         self._gather = gather
-        self._asked = TapAsked(key, wanted)
+        self._poll_request = TapRequest(key, wanted)
         self._dropped: dict[str, int] = {}
         self._left_out = 0
 
@@ -64,7 +64,7 @@ class _Look:
 
         Raise Refused if every agent that responded reports an error.
         """
-        gathered = await self._gather(EdgesGatherCall(0.0, tap=self._asked))
+        gathered = await self._gather(EdgesGatherCall(0.0, tap=self._poll_request))
         problems = [one.problem for one in gathered.tapped if one.problem]
         if problems and len(problems) == len(gathered.tapped):
             raise Refused(problems[0])

@@ -10,7 +10,7 @@ from agent.http.permission import by_handler
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from mesh.names import fold
 from mesh.signals.egress import EgressProtocol, Outcome
-from mesh.signals.report import SignalsAsked
+from mesh.signals.report import MetricsRequest
 
 
 class ExternalCalls(TypedDict):
@@ -54,7 +54,7 @@ class EgressApi(Endpoints):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         service, rights = fold(request.params.get("service")), request.rights
-        gathered = await self._gather(SignalsAsked(egress=True))
+        gathered = await self._gather(MetricsRequest(egress=True))
         rows = None if gathered.signals is None else gathered.signals.egress  # None: the leader is too old
         missing = gathered.missing if rows is not None else (*gathered.answered, *gathered.missing)
         shape: ObservedEgress = {

@@ -27,7 +27,7 @@ from mesh.model.acl import Mode
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.query import Asks, GetAclMode, ListConfigEntries, QueryResultT, ReadOptions
+from mesh.model.query import GetAclMode, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold
 from mesh.proxyconfig.virtual import homes_in
@@ -143,7 +143,7 @@ class OverviewApi(StateFamily):
             self._compiled = (found, homes), config
         return config
 
-    async def _cached(self, request: ApiRequest, query: Asks[QueryResultT]) -> QueryResultT:
+    async def _cached(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> QueryResultT:
         if self._cache is None:
             return (await self._backend(request).read(query, ReadOptions())).value
         result, _ = await self._cache.read(query, ReadOptions(), datacenter=self._datacenter, token=request.token)

@@ -58,7 +58,7 @@ class ProxiesApi(Endpoints):
     """The endpoint for the list. `ask` sends a call to the leader with the given ACL token."""
 
     def __init__(self, ask: Callable[[str, ProxyStatusCall], Awaitable[ClusterProxies]]) -> None:
-        self._ask = ask
+        self._call = ask
 
     @route(
         "GET /v1/mesh/proxies",
@@ -70,7 +70,7 @@ class ProxiesApi(Endpoints):
         answer=ProxyList,
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
-        found = await self._ask(request.token, ProxyStatusCall(only_unsynced=request.params.flag("unsynced")))
+        found = await self._call(request.token, ProxyStatusCall(only_unsynced=request.params.flag("unsynced")))
         shape: ProxyList = {
             "Proxies": [_row(one.node, proxy) for one in found.nodes for proxy in one.proxies],
             "StaleAgents": [{"Node": node, "AgeSeconds": round(age, 1)} for node, age in found.stale_agents.items()],

@@ -26,14 +26,14 @@ from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
 from mesh.signals.counts import percentile
 from mesh.signals.memory import WINDOW_S_MAX
-from mesh.signals.report import EdgeSignals, Signals, SignalsAsked, by_destination, without_denied_failures
+from mesh.signals.report import EdgeSignals, MetricsRequest, Signals, by_destination, without_denied_failures
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10
 SHARED_S = 5.0
 SHARED_MAX = 32  # the number of cached responses; each can reach a megabyte
 
-Gather = Callable[[SignalsAsked], Awaitable[EdgesGathered]]
+Gather = Callable[[MetricsRequest], Awaitable[EdgesGathered]]
 
 
 class Golden(TypedDict):
@@ -166,7 +166,7 @@ class SignalsApi(Endpoints):
         window_s = request.params.unsigned("window") or WINDOW_S_DEFAULT
         if not WINDOW_S_MIN <= window_s <= WINDOW_S_MAX:
             raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
-        gathered = await self._gather(SignalsAsked(window_s))
+        gathered = await self._gather(MetricsRequest(window_s))
         signals, rights = _signals(gathered), request.rights
         edges = _seen(map(without_denied_failures, signals.edges), rights)
         service = fold(request.params.get("service"))
@@ -214,7 +214,7 @@ class SignalsApi(Endpoints):
         request.check_datacenter(self._datacenter)
         service, rights = request.params.get("service"), request.rights
         may_count = _may_read(rights, service) if service else rights.allows_all("service", "read")
-        gathered = await self._gather(SignalsAsked(0.0, service)) if may_count else EdgesGathered((), (), ())
+        gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
         changes = (await self._journal()).changes
         shape: History = {
             "Missing": _missing(gathered, request.rights),

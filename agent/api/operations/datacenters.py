@@ -13,7 +13,7 @@ class DatacenterApi(Endpoints):
 
     def __init__(self, ask: Callable[[str, RemoveDatacenterCall], Awaitable[bool]]) -> None:
         """Create the endpoint. `ask` sends a call to the leader with the given ACL token."""
-        self._ask = ask
+        self._call = ask
 
     @route(
         "DELETE /v1/operator/datacenter/:datacenter",
@@ -23,4 +23,4 @@ class DatacenterApi(Endpoints):
     )
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         call = RemoveDatacenterCall(request.capture("datacenter", "Missing datacenter name"))
-        return json_response(await self._ask(request.token, call))
+        return json_response(await self._call(request.token, call))

@@ -63,7 +63,7 @@ class DiagnosticsApi(Endpoints):
         `ask` sends a call to a server with the given ACL token. `of_client` returns this agent's own report if it is a
         client agent.
         """
-        self._ask = ask
+        self._call = ask
         self._of_client = of_client
 
     @route(
@@ -73,7 +73,7 @@ class DiagnosticsApi(Endpoints):
         answer=list[AgentOverloadStatus],
     )
     async def _overload(self, request: ApiRequest) -> ApiResponse:
-        servers = await self._ask(request.token, DiagnosticsCall())  # first, because this authorizes the caller
+        servers = await self._call(request.token, DiagnosticsCall())  # first, because this authorizes the caller
         return json_response([_overload_status(one) for one in (*servers, *self._of_client())])
 
     @route(
@@ -83,7 +83,7 @@ class DiagnosticsApi(Endpoints):
         answer=list[ServerBackupStatus],
     )
     async def _backups(self, request: ApiRequest) -> ApiResponse:
-        return json_response([_backup_status(one) for one in await self._ask(request.token, DiagnosticsCall())])
+        return json_response([_backup_status(one) for one in await self._call(request.token, DiagnosticsCall())])
 
 
 def _backup_status(server: ServerDiagnostics) -> ServerBackupStatus:

@@ -49,7 +49,7 @@ class KeyringApi(Endpoints):
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         call = KeyringCall("list-keys", b"", _relay_factor(request), here_only=request.params.flag("local-only"))
-        return json_response([_shape(report) for report in await self._ask(request, call)])
+        return json_response([_shape(report) for report in await self._run_operation(request, call)])
 
     @route(
         "POST /v1/operator/keyring",
@@ -92,10 +92,10 @@ class KeyringApi(Endpoints):
             key = base64.b64decode(text, validate=True)
         except (binascii.Error, ValueError) as error:
             raise InvalidRequest(f"The gossip key is not base64: {error}") from error
-        await self._ask(request, KeyringCall(action, key, _relay_factor(request)))
+        await self._run_operation(request, KeyringCall(action, key, _relay_factor(request)))
         return empty_response()
 
-    async def _ask(self, request: ApiRequest, call: KeyringCall) -> Sequence[KeyringReport]:
+    async def _run_operation(self, request: ApiRequest, call: KeyringCall) -> Sequence[KeyringReport]:
         """Run a gossip keyring operation and return the reports of the gossip pools.
 
         If the operation failed on any member, raise Refused with all errors listed in Consul's format.

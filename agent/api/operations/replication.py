@@ -78,7 +78,7 @@ class EntryReplicationApi(Endpoints):
 
     def __init__(self, ask: Callable[[str, ReplicationCall], Awaitable[ReplicationReport]]) -> None:
         """Create the endpoints. `ask` sends a call to the leader with the given ACL token."""
-        self._ask = ask
+        self._call = ask
 
     @route(
         "GET /v1/operator/replication",
@@ -109,7 +109,7 @@ class EntryReplicationApi(Endpoints):
         is_dry_run = request.params.flag("dry-run")
         if fields.boolean("Enabled"):
             call = ReplicationCall("preview" if is_dry_run else "enable", fields.boolean("DropIdentical"))
-            return json_response(_shape(await self._ask(request.token, call)))
+            return json_response(_shape(await self._call(request.token, call)))
         return await self._perform(request, "status" if is_dry_run else "disable")  # stopping changes no entry
 
     @route(
@@ -125,7 +125,7 @@ class EntryReplicationApi(Endpoints):
         return await self._perform(request, "preview-resume" if request.params.flag("dry-run") else "resume")
 
     async def _perform(self, request: ApiRequest, action: ReplicationAction) -> ApiResponse:
-        return json_response(_shape(await self._ask(request.token, ReplicationCall(action))))
+        return json_response(_shape(await self._call(request.token, ReplicationCall(action))))
 
 
 def _shape(report: ReplicationReport) -> EntryReplication:

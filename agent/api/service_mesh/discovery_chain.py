@@ -18,7 +18,7 @@ from agent.sidecars.registered import health_of
 from agent.sidecars.scoped_chain import compile_in_scopes
 from agent.state.backend import Backend
 from mesh.errors import ConfigError, InvalidRequest, Refused
-from mesh.model.query import Asks, GetCaRoots, GetConfigEntry, ListVirtualIps, ReadMeta, ReadOptions
+from mesh.model.query import GetCaRoots, GetConfigEntry, ListVirtualIps, ReadMeta, ReadOptions, ReadQuery
 from mesh.names import fold
 from mesh.traffic.graph import Overrides, compile_graph
 from mesh.traffic.ports import ServicePorts
@@ -26,7 +26,7 @@ from mesh.traffic.ports import ServicePorts
 _OVERRIDES = ("OverrideProtocol", "OverrideConnectTimeout", "OverrideMeshGateway")
 _GATEWAY_MODES = frozenset(("", "none", "local", "remote"))
 
-_Metas = dict[Asks[object], ReadMeta]
+_Metas = dict[ReadQuery[object], ReadMeta]
 _Compile = Callable[[str, ReadOptions], Awaitable[tuple[Mapping[str, object], _Metas]]]
 
 
@@ -128,7 +128,7 @@ class DiscoveryChainApi(StateFamily):
         return {"Chain": chain}, {GetCaRoots(): roots.meta, ListVirtualIps(): addresses.meta, **metas}
 
 
-async def _wait(query: Asks[object], index: int, backend: Backend, options: ReadOptions) -> None:
+async def _wait(query: ReadQuery[object], index: int, backend: Backend, options: ReadOptions) -> None:
     await backend.read(query, replace(options, min_index=index))
 
 

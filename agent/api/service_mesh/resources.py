@@ -333,20 +333,22 @@ class ResourcesApi(StateFamily):
         if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
             raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
         _require_own_service(request, "" if url else _catalog_name(destination))
-        asked = ExplainedRequest(source, destination, method, path, headers, port, params.get("sni") or "", url, client)
+        requested = ExplainedRequest(
+            source, destination, method, path, headers, port, params.get("sni") or "", url, client
+        )
         explainer = partial(explain, backend, gather=self._gather)
         name, origin = split_label(source)
         if url:
             state = await self._gateways.read(backend, ReadOptions(), proposed)
             explainer = partial(explain_url, backend, state, gather=self._gather)
         elif origin.datacenter == self._datacenter:
-            asked = replace(asked, caller=name)
+            requested = replace(requested, caller=name)
         elif origin:
             explainer = partial(explain_inbound, backend)
         elif not is_local(source):
             raise InvalidRequest(f"{source!r} is not a caller; write web, web@dc2 or web@peer=east")
         default_allow = await is_allowed_by_default(self._default_allow)
-        found = await explainer(asked, proposed, datacenter=self._datacenter, default_allow=default_allow)
+        found = await explainer(requested, proposed, datacenter=self._datacenter, default_allow=default_allow)
         _require_own_service(request, found.service)
         if found.gateway_calls:
             state = await self._gateways.read(backend, ReadOptions(), proposed)

@@ -51,7 +51,9 @@ async def run_grpc(definition: CheckDefinition, connector: Connector) -> CheckRe
     try:
         stream = await connector.connect(address, tls=definition if definition.grpc_use_tls else None, protocol="h2")
         try:
-            status = await _ask(stream, service, authority=join_address(address), encrypted=definition.grpc_use_tls)
+            status = await _call_health_check(
+                stream, service, authority=join_address(address), encrypted=definition.grpc_use_tls
+            )
         finally:
             await trio.aclose_forcefully(stream)
     except _ERRORS as error:
@@ -100,7 +102,7 @@ def _aborted(code: int) -> ProtocolError:
     return ProtocolError(f"the server aborted the health check with HTTP/2 error code {code}")
 
 
-async def _ask(stream: trio.abc.Stream, service: str, *, authority: str, encrypted: bool) -> str:
+async def _call_health_check(stream: trio.abc.Stream, service: str, *, authority: str, encrypted: bool) -> str:
     """Call Health/Check and return the serving status. Raises ProtocolError for a gRPC error."""
     session = _Session(stream)
     name = service.encode()

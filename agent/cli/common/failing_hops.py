@@ -18,10 +18,10 @@ def _first_failure(path: Mapping[str, Any]) -> FailingHop | None:
     return next((FailingHop(path["Service"], hop["Name"], hop["Text"], hop["Fix"]) for hop in failed), None)
 
 
-def ask_failing_hop(api: Api, caller: str, service: str) -> FailingHop | None:
+def find_failing_hop(api: Api, caller: str, service: str) -> FailingHop | None:
     """Explain a call, and return its failing hop. Return None if there is none, or if the call cannot be explained."""
     try:
-        asked = {"source": caller, "destination": service}
-        return failing_hop(api.attempt("POST", "/v1/resources/explanation", asked).json())
+        query_params = {"source": caller, "destination": service}
+        return failing_hop(api.attempt("POST", "/v1/resources/explanation", query_params).json())
     except (CallFailed, ValueError):
         return None

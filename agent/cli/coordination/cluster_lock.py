@@ -80,8 +80,8 @@ class _Keys:
         self.lock_key = f"{prefix}/.lock"
 
     def _read(self, key: str, params: Params, index: int, wait_s: float) -> tuple[list[Row], int]:
-        asked = {"consistent": "", "index": index, "wait": f"{max(1, round(wait_s * 1000))}ms", **params}
-        response = self._call("GET", _path(key), asked, accept=(404,))
+        query_params = {"consistent": "", "index": index, "wait": f"{max(1, round(wait_s * 1000))}ms", **params}
+        response = self._call("GET", _path(key), query_params, accept=(404,))
         rows = response.json() if response.status_code == 200 else []
         return [row for row in rows if isinstance(row, dict)], int(response.headers["X-Consul-Index"])
 

@@ -209,7 +209,7 @@ class _Holder:
             await trio.sleep(_SESSION_TTL_S / 2)
             with trio.move_on_at(expires_at) as waiting:
                 while True:
-                    asked_at = trio.current_time()
+                    requested_at = trio.current_time()
                     try:
                         response = await _in_thread(partial(self._api.attempt, "PUT", path, accept=(404,)))
                         break
@@ -218,7 +218,7 @@ class _Holder:
             if waiting.cancelled_caught or response.status_code == 404:
                 self._lose("its session could not be renewed in time")
                 return
-            expires_at = asked_at + _SESSION_TTL_S
+            expires_at = requested_at + _SESSION_TTL_S
 
     def _lose(self, reason: str) -> None:
         if not self._is_giving_back:

@@ -234,7 +234,7 @@ class Demo:
         await self._write("server-1", path, params, {"SourceType": "consul", "Action": "deny"})
         start = trio.current_time()
         await self._wait("the intention to deny requests", self._web_refused)
-        status, text = await self._ask_web()
+        status, text = await self._call_web()
         self._note(f"denied after {_milliseconds(start)}: api's sidecar returned {status} {text!r}")
         self._say("Removing the intention")
         await self._write("server-1", path, params, method="DELETE")
@@ -328,7 +328,7 @@ class Demo:
         except (AgentError, Unreachable) as error:
             raise DemoFailed(f"a write at {agent} failed: {error}") from error
 
-    async def _ask_web(self) -> tuple[int, str]:
+    async def _call_web(self) -> tuple[int, str]:
         response = await self._visitor.get(self._url)
         result = response.json()["answer"]
         return response.status_code, str(result)
@@ -345,14 +345,14 @@ class Demo:
         One request is not enough, because a configuration change reaches the `api` instances at different times.
         """
         for _ in range(_ROUND):
-            if (await self._ask_web())[0] != status:
+            if (await self._call_web())[0] != status:
                 return False
         return True
 
     async def _send_requests(self, count: int) -> Counter[str]:
         responses: Counter[str] = Counter()
         for _ in range(count):
-            status, text = await self._ask_web()
+            status, text = await self._call_web()
             if status != 200:
                 raise DemoFailed(f"web returned {status}: {text}")
             responses[_instance(text)] += 1
@@ -448,16 +448,16 @@ class Demo:
         client = self._agents["client-1"].address
         token = self._folder / "token"
         token.write_text(self._token)
-        asking = f"-http-addr={client} -token-file={token}"
+        client_flags = f"-http-addr={client} -token-file={token}"
         mesh = "mesh" if shutil.which("mesh") else os.path.relpath(Path(sys.executable).with_name("mesh"))
         self._say("The demo is running; Ctrl-C stops it. Try:")
         self._note(f"web UI: {client}/ui/ (to make changes, sign in with the token in {token})")
         for line in (
             f"curl {self._url}",
-            f"{mesh} members {asking}",
-            f"{mesh} catalog services -tags {asking}",
-            f"{mesh} explain {asking} -from web -to api",
-            f"{mesh} intention create -deny {asking} web api",
+            f"{mesh} members {client_flags}",
+            f"{mesh} catalog services -tags {client_flags}",
+            f"{mesh} explain {client_flags} -from web -to api",
+            f"{mesh} intention create -deny {client_flags} web api",
             f"logs: {self._folder}",
         ):
             self._note(line)
@@ -466,7 +466,7 @@ class Demo:
         """Send requests to web until cancelled, so that the UI has traffic to show."""
         while True:
             with suppress(httpx.HTTPError, ValueError, KeyError):
-                await self._ask_web()
+                await self._call_web()
             await trio.sleep(_VISIT_S)
 
     @asynccontextmanager

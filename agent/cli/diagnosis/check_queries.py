@@ -12,7 +12,7 @@ from agent.analysis.checks.finding import Finding
 from agent.analysis.checks.traffic import Call
 from agent.analysis.traffic_metrics import FailingHop
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, segment
-from agent.cli.common.failing_hops import ask_failing_hop
+from agent.cli.common.failing_hops import find_failing_hop
 from agent.http.api_client import is_filtered
 from agent.parsing.error_texts import missing_permission
 from mesh.errors import OUTAGES, Code
@@ -94,7 +94,7 @@ class Queries:
 
     def failing_hop(self, caller: str, service: str) -> FailingHop | None:
         """Return the hop at which a call to another cluster fails, if one is known."""
-        return ask_failing_hop(self._api, caller, service)
+        return find_failing_hop(self._api, caller, service)
 
     def terminating_gateways(self, service: str) -> list[str]:
         """Return the names of the terminating gateways that link a service."""

@@ -8,7 +8,7 @@ import msgspec
 
 from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, connect
-from agent.cli.common.failing_hops import ask_failing_hop
+from agent.cli.common.failing_hops import find_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.known_services import tell_unknown
 from agent.cli.common.output import print_columns, print_json, printable
@@ -100,7 +100,7 @@ def _failing_hops(api: Api, traffic: Traffic) -> dict[str, str]:
     """Return the hop that fails for each of the remote services with the most failed calls."""
     failing = [one for one in traffic.edges if one.source and one.failed and not is_local(one.destination)]
     callers = {one.destination: one.source for one in sorted(failing, key=lambda one: -one.failed)}
-    found = {name: ask_failing_hop(api, callers[name], name) for name in list(callers)[:EXPLAINED_MAX]}
+    found = {name: find_failing_hop(api, callers[name], name) for name in list(callers)[:EXPLAINED_MAX]}
     return {name: f"{hop.hop}: {hop.text}" for name, hop in found.items() if hop is not None}
 
 

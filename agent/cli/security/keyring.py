@@ -38,13 +38,13 @@ def keyring(
 ) -> None:
     """Manage the gossip encryption keys of all members. To rotate: -install, then -use, then -remove the old key."""
     changes = {"-install": ("POST", install), "-use": ("PUT", use), "-remove": ("DELETE", remove)}
-    asked = [(method, key) for method, key in changes.values() if key]
-    if len(asked) + list_keys + list_primary != 1:
+    requested = [(method, key) for method, key in changes.values() if key]
+    if len(requested) + list_keys + list_primary != 1:
         raise click.UsageError("specify exactly one of -list, -list-primary, -install, -use and -remove")
     api = connect()
     params: dict[str, str | int] = {"relay-factor": relay_factor}
-    if asked:
-        ((method, key),) = asked
+    if requested:
+        ((method, key),) = requested
         words = {"POST": "Installing new", "PUT": "Changing primary", "DELETE": "Removing"}[method]
         click.echo(f"==> {words} gossip encryption key...")
         api.call(method, _PATH, params, body={"Key": key})

@@ -229,9 +229,9 @@ def _begin(api: Api, wanted: _Canary) -> float:
                 f"{wanted.service} already has a canary, {known.percent:g} % from {known.old} to "
                 f"{known.new}: finish it, or run {away}"
             )
-    asked = {"source": wanted.registered, "destination": wanted.registered}
+    query_params = {"source": wanted.registered, "destination": wanted.registered}
     body = wanted.manifest(percent or 50).encode()
-    found = api.call("POST", "/v1/resources/explanation", asked, body=body).json()
+    found = api.call("POST", "/v1/resources/explanation", query_params, body=body).json()
     if found["Protocol"] != "http":
         api.fail(
             f"the protocol of {wanted.service} is {found['Protocol']}, but a canary needs http; set it in "

@@ -128,7 +128,7 @@ def envoy(*, envoy_arguments: tuple[str, ...], only_prints: bool, release: bool,
         proxy |= {"Service": definition["Name"], "Port": definition["Port"]}
     elif not is_offline:
         proxy = read_proxy(api, proxy_id, kind)
-    arguments, config = _arguments(api, flags, proxy, may_ask=not is_offline), _config(api, flags, proxy)
+    arguments, config = _arguments(api, flags, proxy, may_query=not is_offline), _config(api, flags, proxy)
     text = _bootstrap(api, arguments, config)
     if arguments.prometheus != PrometheusOptions() and not config.get("envoy_prometheus_bind_addr"):
         click.echo("Warning: the -prometheus-* flags have no effect without envoy_prometheus_bind_addr", err=True)
@@ -205,12 +205,12 @@ def _config(api: Api, flags: Flags, proxy: Registered) -> dict[str, object]:
     return {**(defaults.get("Config") or {}), **(proxy.get("Proxy", {}).get("Config") or {})}
 
 
-def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_ask: bool) -> BootstrapArguments:
+def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_query: bool) -> BootstrapArguments:
     ca_pem = ca_bundle("-grpc-ca-file", flags["grpc_ca_file"], flags["grpc_ca_path"])
     return BootstrapArguments(
         proxy_id=proxy["ID"],
         service=proxy.get("Proxy", {}).get("DestinationServiceName") or proxy["Service"],
-        agent=agent_address(api, flags["grpc_addr"], ca_pem, may_ask=may_ask),
+        agent=agent_address(api, flags["grpc_addr"], ca_pem, may_ask=may_query),
         admin=_admin_address(flags["admin_bind"]),
         token=client.acl_token(),
         datacenter=proxy.get("Datacenter", ""),

@@ -69,7 +69,7 @@ def ca_bundle(flag: str, file: str, folder: str) -> str:
 
 def agent_address(api: Api, given: str, ca_pem: str, *, may_ask: bool) -> AgentAddress:
     """Return the address of the agent's xDS server: `given`, or else the one that the agent reports."""
-    scheme, _, rest = (given or _reported(api, may_ask=may_ask)).rpartition("://")
+    scheme, _, rest = (given or _reported(api, may_query=may_ask)).rpartition("://")
     server_name = setting("tls-server-name").partition(":")[0]
     if scheme == "unix" and rest:  # a relative path stays so: Nomad runs Envoy in another directory
         return AgentAddress(path=rest, ca_pem=ca_pem, server_name=server_name)
@@ -87,12 +87,12 @@ def agent_address(api: Api, given: str, ca_pem: str, *, may_ask: bool) -> AgentA
     return AgentAddress(address, port, ca_pem=ca_pem, server_name=server_name or host or address)
 
 
-def _reported(api: Api, *, may_ask: bool) -> str:
+def _reported(api: Api, *, may_query: bool) -> str:
     name = "localhost" if api.address.startswith("unix://") else urlsplit(api.address).hostname or "localhost"
     host = f"[{name}]" if ":" in name else name
-    about = cast(dict[str, Any] | None, api.aside("/v1/agent/self") if may_ask else None)
+    about = cast(dict[str, Any] | None, api.aside("/v1/agent/self") if may_query else None)
     if about is None:  # a service's token lacks agent:read
-        is_tls = may_ask and not accepts(name, _GRPC_PORT) and accepts(name, _GRPC_TLS_PORT)
+        is_tls = may_query and not accepts(name, _GRPC_PORT) and accepts(name, _GRPC_TLS_PORT)
         assumed = f"https://{host}:{_GRPC_TLS_PORT}" if is_tls else f"{host}:{_GRPC_PORT}"
         click.echo(f"Note: assuming that the agent serves xDS on {assumed}; see -grpc-addr", err=True)
         return assumed

@@ -371,9 +371,11 @@ def explain(
         raise click.UsageError("specify either -from and -to, or a URL such as https://shop.example/cart")
     api = connect(answer_timeout_s=_JUDGING_S_MAX)
     reading = _read(api, files, of_namespace)
-    asked = {"source": caller, "destination": service, "method": method, "path": path, "header": headers}
-    asked |= {name: value for name, value in (("port", port), ("sni", sni), ("url", url), ("client", client)) if value}
-    found = api.call("POST", "/v1/resources/explanation", asked, body=_body(reading)).json()
+    query_params = {"source": caller, "destination": service, "method": method, "path": path, "header": headers}
+    query_params |= {
+        name: value for name, value in (("port", port), ("sni", sni), ("url", url), ("client", client)) if value
+    }
+    found = api.call("POST", "/v1/resources/explanation", query_params, body=_body(reading)).json()
     if (port or sni) and "PortName" not in found:
         api.fail("the agent is too old to explain -port and -sni; upgrade it")
     if output_format == "json":

@@ -725,9 +725,9 @@ class Connection:
         """Handle the socket's closing, for any reason. Called exactly once. Use it for statistics, not decisions."""
 
 
-def _address_of(ask: Callable[[], SocketAddress]) -> str:
+def _address_of(call: Callable[[], SocketAddress]) -> str:
     try:
-        return shown_address(ask()[:2])
+        return shown_address(call()[:2])
     except OSError:
         return ""
 

@@ -49,7 +49,7 @@ class LineFile:
         self._failed = 0
         self._is_file = True
         self._is_torn = False  # a line was partly written, as on a full disk, and the next must not join it
-        self._reopen_asked = False
+        self._reopen_requested = False
         self._ending = False
         self._checked_at = time.monotonic()
         self._failure_logged_at = float("-inf")
@@ -94,7 +94,7 @@ class LineFile:
 
     def reopen(self) -> None:
         """Reopen the file before the next line, even if it has not moved."""
-        self._reopen_asked = True
+        self._reopen_requested = True
 
     def close(self, *, wait_s: float) -> None:
         """Write the remaining lines and close, waiting at most `wait_s`. Call this only once."""
@@ -138,12 +138,12 @@ class LineFile:
                 room.poll(BLOCKED_WAIT_S * 1000)
 
     def _reopen_when_due(self) -> None:
-        asked, self._reopen_asked = self._reopen_asked, False
+        requested, self._reopen_requested = self._reopen_requested, False
         now = time.monotonic()
-        if not asked and now - self._checked_at < RENAMED_CHECK_S:
+        if not requested and now - self._checked_at < RENAMED_CHECK_S:
             return
         self._checked_at = now
-        if asked or self.failure or self._is_moved():
+        if requested or self.failure or self._is_moved():
             self._open()
 
     def _is_moved(self) -> bool:

@@ -28,7 +28,7 @@ def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
             yield Counted(metrics.number, source, service, protocol, counts_of(metrics, is_http=is_http))
         for routed in tuple(acceptor.router.targets.values()):
             if destination := routed.config.imported or routed.config.service:
-                yield from _asked(service, destination, routed.metrics, is_http=is_http)
+                yield from _outbound_calls(service, destination, routed.metrics, is_http=is_http)
 
 
 def _received(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[Counted]:
@@ -44,7 +44,7 @@ def _received(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[C
         yield Counted(number, "", gateway, "http", counts)
 
 
-def _asked(source: str, destination: str, metrics: TargetMetrics, *, is_http: bool) -> Iterator[Counted]:
+def _outbound_calls(source: str, destination: str, metrics: TargetMetrics, *, is_http: bool) -> Iterator[Counted]:
     """Yield the calls that each remote service got, and the rest as those of the target's own service."""
     protocol, rest = "http" if is_http else "tcp", counts_of(metrics, is_http=is_http)
     if not rest.requests:

@@ -11,7 +11,7 @@ from mesh.proxy.failover import NEVER, Suspension
 from mesh.proxy.interfaces import Attempt
 from mesh.proxy.outlier import OutlierRecord, status_of_grpc
 from mesh.proxy.probation import ProbationGate, outcome_of
-from mesh.proxy.retry import FailureKind, asked_pause_s
+from mesh.proxy.retry import FailureKind, requested_delay_s
 from mesh.proxy.sidecar_config import VIA, EndpointConfig
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -163,13 +163,13 @@ class Endpoint:
             self.target.health_changed()
 
     def judge_response(self, attempt: Attempt, head: ResponseHead, grpc_status: bytes | None, now: float) -> None:
-        """Report a response to outlier detection and the probation gate."""
+        """Report a response to outlier detection and the failure accrual gate."""
         if self.record is not None:
             self.record.responded(head.status if grpc_status is None else status_of_grpc(grpc_status), now)
         if self.gate is not None:
             outcome = outcome_of(head.status, grpc_status)
-            asked_s = asked_pause_s(head, 0.0) if outcome == "limited" else 0.0
-            if self.gate.ended(outcome, now, probe=attempt.probe, asked_s=asked_s):
+            requested_s = requested_delay_s(head, 0.0) if outcome == "limited" else 0.0
+            if self.gate.ended(outcome, now, probe=attempt.probe, asked_s=requested_s):
                 self.target.health_changed()
             attempt.probe = False
             self.target.set_timer()

@@ -70,7 +70,7 @@ class EntryFollower:
         self._store = store
         self._watches = watches
         self._apply = apply
-        self._ask = ask
+        self._call = ask
         self._rng = rng
         self._is_primary = configured == datacenter
         self._bootstrapped = bootstrapped
@@ -190,7 +190,7 @@ class EntryFollower:
             timeout_s = COMPARISON_S
         try:
             with trio.fail_after(timeout_s):
-                batch = await self._ask(call)
+                batch = await self._call(call)
         except trio.TooSlowError:
             raise DatacenterAway(f"datacenter {self.primary} did not respond within {timeout_s:g} s") from None
         except MeshError as error:

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from typing import Protocol
 
-from agent.rpc.calls import Call, EdgesAsked, EdgesPollCall, RenewSessionCall, SignLeafCall, StatusCall
+from agent.rpc.calls import Call, EdgesPollCall, EdgesRequest, RenewSessionCall, SignLeafCall, StatusCall
 from agent.state.backend import Backend
 from mesh.model.ca import IssuedLeaf
 from mesh.model.query import QueryResultT
@@ -34,7 +34,7 @@ class Datacenter(Backend, Protocol):
         ...
 
 
-class AskingBackend(ABC):
+class RpcBackend(ABC):
     """A base class for backends that implements session renewal, CSR signing and status queries as RPC calls.
 
     Subclasses implement `ask`, which sends a call.
@@ -66,6 +66,6 @@ class AskingBackend(ABC):
         """Return the sorted `host:port` addresses of the Raft voters."""
         return (await self.ask(StatusCall())).peers
 
-    async def poll_edges(self, call: EdgesPollCall) -> EdgesAsked:
+    async def poll_edges(self, call: EdgesPollCall) -> EdgesRequest:
         """Long-poll the leader for its next request for this agent's traffic data, such as service graph edges."""
         return await self.ask(call)

@@ -24,7 +24,7 @@ from agent.telemetry import Metrics
 from mesh.errors import Code, LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
 from mesh.model.command import AclModeSet, Command, CommandResult
 from mesh.model.formats import knows
-from mesh.model.query import Asks, IndexedResult, ListScopedEntries, QueryResultT, ReadOptions
+from mesh.model.query import IndexedResult, ListScopedEntries, QueryResultT, ReadOptions, ReadQuery
 
 _LOG = logging.getLogger("mesh.client")
 
@@ -101,7 +101,7 @@ class ClientBackend(RemoteBackend):
             if self._views is not None and not call.repeatable:
                 self._views.note_write()
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, from a subscription if possible."""
         is_alone = self._servers.preferred() is None and self.is_alone()
         if self._views is not None and not self._speaker.prepared and not is_alone:
@@ -115,7 +115,7 @@ class ClientBackend(RemoteBackend):
             options = replace(options, wait_s=max(0.0, until - trio.current_time()))
         return await super().read(query, options)
 
-    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if a subscription has it, or else None."""
         if self._views is None or self._speaker.prepared:
             return None

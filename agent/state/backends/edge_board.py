@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable, Sequence
 import trio
 from msgspec.structs import replace
 
-from agent.rpc.calls import EdgesAsked, EdgesGatherCall, EdgesGathered, EdgesPollCall
+from agent.rpc.calls import EdgesGatherCall, EdgesGathered, EdgesPollCall, EdgesRequest
 from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.turn import Turn
 from mesh.authz.observed import ObservedListener, merged
 from mesh.errors import LimitExceeded, NotLeader
 from mesh.proxy.sync_status import NodeProxies
-from mesh.signals.report import Signals, SignalsAsked, SignalsSum
+from mesh.signals.report import MetricsRequest, Signals, SignalsSum
 
 POLL_S = EdgesPollCall("").hold_s  # duration of a long poll that specifies none
 GATHER_S = 3.0  # agents that have not responded by then are reported as missing
@@ -36,15 +36,15 @@ class EdgeBoard:
 
     def __init__(self) -> None:
         self._question = 0  # ID of the latest query; 0 in a poll means that it carries no result
-        self._asking = EdgesAsked(0, 0.0)
+        self._request = EdgesRequest(0, 0.0)
         self._open = False
-        self._asked = GatedEvent(WAKE_UPS)
+        self._has_request = GatedEvent(WAKE_UPS)
         self._missing: set[str] = set()
         self._complete = trio.Event()
         self._responses: dict[str, EdgesPollCall] = {}
         self._gathering = trio.Lock()
         self._gathers = 0
-        self._signals: dict[SignalsAsked, tuple[float, EdgesGathered]] = {}  # cached results, with expiry times
+        self._signals: dict[MetricsRequest, tuple[float, EdgesGathered]] = {}  # cached results, with expiry times
         self._deposed = trio.Event()
 
     def abandon(self) -> None:
@@ -54,10 +54,10 @@ class EdgeBoard:
         self._wake_polls()
 
     def _wake_polls(self) -> None:
-        self._asked.set()
-        self._asked = GatedEvent(WAKE_UPS)
+        self._has_request.set()
+        self._has_request = GatedEvent(WAKE_UPS)
 
-    async def poll(self, call: EdgesPollCall) -> EdgesAsked:
+    async def poll(self, call: EdgesPollCall) -> EdgesRequest:
         """Serve an agent's long poll: store the traffic data that it carries, then wait for and return the next query.
 
         Returns an empty query with ID 0 if the poll times out. Raises NotLeader if this server loses leadership.
@@ -73,9 +73,9 @@ class EdgeBoard:
                 if deposed.is_set():
                     raise NotLeader(None)
                 if self._open and call.node not in self._responses:
-                    return self._asking
-                await self._asked.wait()
-        return EdgesAsked(0, 0.0)
+                    return self._request
+                await self._has_request.wait()
+        return EdgesRequest(0, 0.0)
 
     async def gather(self, call: EdgesGatherCall, expected: Callable[[], Iterable[str]]) -> EdgesGathered:
         """Send a query for traffic data to all agents and return their merged results.
@@ -84,36 +84,36 @@ class EdgeBoard:
         within 3 s, or longer in a large cluster, are listed as missing in the result. Raises LimitExceeded if too many
         queries are queued.
         """
-        asked = call.signals
-        if asked is not None and (recent := self._recent(asked)) is not None:
+        request = call.signals
+        if request is not None and (recent := self._recent(request)) is not None:
             return recent
         if self._gathers >= GATHERS_MAX:
             raise LimitExceeded("too many concurrent traffic queries; try again in a moment")
         self._gathers += 1
         try:
             async with self._gathering:
-                if asked is None:
+                if request is None:
                     return await self._gather(call, expected)
-                recent = self._recent(asked)  # the previous holder of the lock may have cached it
+                recent = self._recent(request)  # the previous holder of the lock may have cached it
                 if recent is None:
                     recent = await self._gather(call, expected)
                     if len(self._signals) >= SIGNALS_MAX:
                         self._signals.clear()
                     lifetime_s = max(SIGNALS_S, len(recent.answered) / SIGNALS_PER_S)
-                    self._signals[asked] = trio.current_time() + lifetime_s, recent
+                    self._signals[request] = trio.current_time() + lifetime_s, recent
                 return recent
         finally:
             self._gathers -= 1
 
-    def _recent(self, asked: SignalsAsked) -> EdgesGathered | None:
-        until, found = self._signals.get(asked, (-math.inf, None))
+    def _recent(self, request: MetricsRequest) -> EdgesGathered | None:
+        until, found = self._signals.get(request, (-math.inf, None))
         return found if trio.current_time() < until else None
 
     async def _gather(self, call: EdgesGatherCall, expected: Callable[[], Iterable[str]]) -> EdgesGathered:
         self._question += 1
         self._missing = set(expected())
         tap = call.tap and replace(call.tap, bytes_max=TAP_BYTES_MAX // max(1, len(self._missing)))
-        self._asking = EdgesAsked(self._question, call.since_s, call.towards, call.signals, tap, call.proxies)
+        self._request = EdgesRequest(self._question, call.since_s, call.towards, call.signals, tap, call.proxies)
         self._responses, self._open = {}, True
         self._wake_polls()
         try:

@@ -168,8 +168,8 @@ class LeaderCalls:
         leader_id = self.leadership.leader_id
         if leader_id is None:
             return  # election in progress: the previous leader may win again
-        for scope, (asked, grace_s, is_blocking) in self._open.items():
-            if asked == leader_id:
+        for scope, (called, grace_s, is_blocking) in self._open.items():
+            if called == leader_id:
                 continue
             if is_blocking and not grace_s:
                 WAKE_UPS.defer(scope.cancel)  # there may be thousands

@@ -13,7 +13,7 @@ from agent.state.watches import Watches
 from agent.system.backoff import with_jitter
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
-from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadMeta, ReadOptions, ReadTransaction
+from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadOptions, ReadQuery, ReadTransaction
 from mesh.state import queries
 from mesh.state.scans import SCANS
 from mesh.state.store import Store
@@ -59,7 +59,7 @@ class LocalReads:
             return False
         return options.max_stale_s is None or self._last_contact_s() <= options.max_stale_s
 
-    def at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return the query's result from the local state without waiting.
 
         Return None if the read must be forwarded to the leader, if this server must first confirm its leadership, or
@@ -72,7 +72,7 @@ class LocalReads:
         reading = queries.run(self._store, query)
         return IndexedResult(reading.value, self._meta(reading.index))
 
-    def tell_change(self, query: Asks[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
+    def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
         """Register the callback `wake` to be called when the query's result may have changed or leadership changes.
 
         Returns a function that unregisters the callback. Registers nothing and returns None if this server is a
@@ -83,7 +83,9 @@ class LocalReads:
         reading = queries.position(self._store, query)
         return self._watches.tell(reading.watch_keys, wake) if reading.index == index else None
 
-    async def run(self, query: Asks[QueryResultT], options: ReadOptions, until: float) -> IndexedResult[QueryResultT]:
+    async def run(
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, until: float
+    ) -> IndexedResult[QueryResultT]:
         """Run a query on the local state, blocking until its index exceeds `options.min_index` or the deadline `until`.
 
         Raises NotLeader if the consistency mode requires the leader and this server is not the leader.
@@ -99,7 +101,7 @@ class LocalReads:
                 return IndexedResult(reading.value, self._meta(reading.index))
             await self._watches.wait(reading.watch_keys, until=until, is_query=True)
 
-    async def _run_shared(self, query: Asks[QueryResultT], index: int) -> queries.Reading[QueryResultT]:
+    async def _run_shared(self, query: ReadQuery[QueryResultT], index: int) -> queries.Reading[QueryResultT]:
         """Run a query once for all readers that find it at `index`. They get one object, and so share its encoding.
 
         The result can be from a later state, if the query had to wait for its first slice.

@@ -21,18 +21,18 @@ from agent.rpc.calls import (
     encode_read,
 )
 from agent.rpc.result_parts import ResultReceiver
-from agent.state.backends.asking import AskingBackend, Datacenter
+from agent.state.backends.asking import Datacenter, RpcBackend
 from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.system.gate import gate_for
 from mesh.errors import MeshError, OutcomeUnknown
 from mesh.model.command import Command, CommandResult
-from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadOptions
+from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.wan_addresses import by_wan_addresses
 
 RETRY_S_MIN = 0.05
 
 
-class RemoteBackend(AskingBackend):
+class RemoteBackend(RpcBackend):
     """The base class of backends that read and write a datacenter's state by sending RPC calls to its servers."""
 
     def __init__(self, hold_s: float) -> None:
@@ -84,16 +84,18 @@ class RemoteBackend(AskingBackend):
         """Start nothing and return False, so that the caller awaits `apply`: a commit over RPC needs a waiting task."""
         return False
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, blocking if `options.min_index` > 0."""
         started = trio.current_time()
         wait_s = options.wait_s if options.min_index else 0.0
         while True:
             remaining_s = max(0.0, started + wait_s - trio.current_time())
-            asked = ReadOptions(options.min_index, remaining_s, options.consistency, options.max_stale_s)
+            read_options = ReadOptions(options.min_index, remaining_s, options.consistency, options.max_stale_s)
             timeout_s = RPC_TIMEOUT_S + remaining_s * (1 + WAIT_JITTER_SHARE)
             try:
-                return await self._results.read(query, self._speaker, partial(self._read_part, query, asked, timeout_s))
+                return await self._results.read(
+                    query, self._speaker, partial(self._read_part, query, read_options, timeout_s)
+                )
             except OutcomeUnknown:
                 # The connection broke, possibly during a long wait. Continue the wait on the next server.
                 if trio.current_time() > started + wait_s + self._hold_s:
@@ -101,15 +103,17 @@ class RemoteBackend(AskingBackend):
                 await trio.sleep(RETRY_S_MIN)
                 await gate_for(is_blocking=options.min_index > 0).enter()
 
-    def _read_part(self, query: Asks[object], options: ReadOptions, timeout_s: float, part: Part) -> Awaitable[bytes]:
+    def _read_part(
+        self, query: ReadQuery[object], options: ReadOptions, timeout_s: float, part: Part
+    ) -> Awaitable[bytes]:
         call = encode_read(query, options, forwarded=False, speaker=self._speaker, part=part)
         return self._call(call, timeout_s=timeout_s, repeatable=False)
 
-    def tell_change(self, query: Asks[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
+    def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
         """Return None, so that the caller uses a blocking `read`: there is no local state to watch."""
         return None
 
-    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return None, so that the caller awaits `read`: there is no local state to serve the query from."""
         return None
 
@@ -139,7 +143,7 @@ class ElsewhereBackend(RemoteBackend):
         self._home = home
         self._wan_addresses = wan_addresses
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query in the remote datacenter, and translate the result's addresses to WAN addresses if configured."""
         result = await super().read(query, options)
         return IndexedResult(by_wan_addresses(result.value), result.meta) if self._wan_addresses else result

@@ -81,13 +81,13 @@ class RemoteServers:
                 f"datacenter {call.datacenter} and this one do not trust each other's certificates yet; see `mesh "
                 "tls status`"
             )
-        asked = CALLS.decode(call.body)
-        if isinstance(asked, ApplyCall | AclNewsCall):  # a server that supports AclCopy also supports AclNewsCall
-            command = asked.command if isinstance(asked, ApplyCall) else AclCopy(AclSource())
+        request = CALLS.decode(call.body)
+        if isinstance(request, ApplyCall | AclNewsCall):  # a server that supports AclCopy also supports AclNewsCall
+            command = request.command if isinstance(request, ApplyCall) else AclCopy(AclSource())
             require_known_by_living(command, servers)
         body = CALLS.encode(replace(call, forwarded=True))
         self._metrics.count("consul.rpc.cross-dc")
-        is_blocking = asked.options.min_index > 0 if isinstance(asked, ReadCall) else asked.wait_s > 0
+        is_blocking = request.options.min_index > 0 if isinstance(request, ReadCall) else request.wait_s > 0
         until = trio.current_time() + SEARCH_S
         for _ in servers.all():
             server = servers.preferred()

@@ -42,7 +42,7 @@ from agent.rpc.calls import (
 )
 from agent.rpc.result_parts import ResultReceiver, ResultSender, not_held
 from agent.rpc.roles import require_role
-from agent.state.backends.asking import AskingBackend, Datacenter
+from agent.state.backends.asking import Datacenter, RpcBackend
 from agent.state.backends.edge_board import EdgeBoard
 from agent.state.backends.leader_calls import LeaderCalls
 from agent.state.backends.pools import Pools
@@ -64,7 +64,6 @@ from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, R
 from mesh.gateways.resource_access import depends_on_other_entries
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
 from mesh.model.query import (
-    Asks,
     IndexedResult,
     ListKv,
     ListKvKeys,
@@ -72,6 +71,7 @@ from mesh.model.query import (
     QueryResultT,
     ReadOptions,
     ReadPeer,
+    ReadQuery,
 )
 
 # Timeout for relaying to another datacenter. It is generous, because the caller's own timeout cancels the call.
@@ -102,7 +102,7 @@ class _Handler(NamedTuple):
     has: Callable[[Any], bool]
 
 
-class ServerBackend(AskingBackend):
+class ServerBackend(RpcBackend):
     """A server's access to the replicated state, for its own components and for other agents' RPC calls."""
 
     def __init__(
@@ -275,7 +275,7 @@ class ServerBackend(AskingBackend):
         self._writes.check(call.command)
         return await self.ask(call)
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, blocking if `options.min_index` > 0."""
         until, speaker = self._reads.until(options), self._speaker
 
@@ -286,7 +286,7 @@ class ServerBackend(AskingBackend):
 
         return await self._leader.hold(attempt, forwarded=False, is_blocking=options.min_index > 0)
 
-    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return a query's result if the local state can serve it now, or None if the caller must await `read`."""
         rights = self._rights_at_hand(query)
         result = None if rights is None else self._reads.at_once(query, options)
@@ -294,7 +294,7 @@ class ServerBackend(AskingBackend):
             return result
         return None if self._guard.is_slow(rights, query, result) else self._guard.seen(rights, query, result)
 
-    def _rights_at_hand(self, asked: object) -> Rights | None:
+    def _rights_at_hand(self, request: object) -> Rights | None:
         """Return the caller's permissions if they are available without RPC, or else None.
 
         They are cached for 0.1 s or until ACLs change, because a cache hit is ten times cheaper than a token lookup.
@@ -302,11 +302,11 @@ class ServerBackend(AskingBackend):
         known, index, now = self._known, self._guard.acl_index, time.monotonic()
         if known is not None and known[0] == index and now < known[1]:
             return known[2]
-        rights = self._guard.known(self._speaker, asked)
-        self._known = None if rights is None or type(asked) in OPEN else (index, now + KNOWN_S, rights)
+        rights = self._guard.known(self._speaker, request)
+        self._known = None if rights is None or type(request) in OPEN else (index, now + KNOWN_S, rights)
         return rights
 
-    def tell_change(self, query: Asks[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
+    def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
         """Register the callback `wake`, to be called when the query's result may have changed since `index`.
 
         Returns a function that unregisters the callback, or None if the caller must use a blocking `read` instead.
@@ -314,7 +314,7 @@ class ServerBackend(AskingBackend):
         return self._reads.tell_change(query, index, wake)
 
     async def _read_here(
-        self, query: Asks[QueryResultT], options: ReadOptions, speaker: Principal, until: float
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, speaker: Principal, until: float
     ) -> IndexedResult[QueryResultT]:
         rights, acl_index = await self._guard.rights(speaker, query), self._guard.acl_index
         if options.min_index or isinstance(query, ListKv | ListKvKeys):
@@ -325,13 +325,13 @@ class ServerBackend(AskingBackend):
         return await self._guard.seen_in_slices(rights, query, result)
 
     def _read_at_leader(
-        self, query: Asks[object], options: ReadOptions, speaker: Principal, until: float, part: Part | None
+        self, query: ReadQuery[object], options: ReadOptions, speaker: Principal, until: float, part: Part | None
     ) -> Awaitable[bytes]:
         remaining_s = max(0.0, until - trio.current_time())
         consistency = "default" if options.consistency == "stale" else options.consistency
-        asked = ReadOptions(min_index=options.min_index, wait_s=remaining_s, consistency=consistency)
+        request = ReadOptions(min_index=options.min_index, wait_s=remaining_s, consistency=consistency)
         timeout_s = RPC_TIMEOUT_S + remaining_s * (1 + WAIT_JITTER_SHARE)
-        call = encode_read(query, asked, forwarded=True, speaker=speaker, part=part)
+        call = encode_read(query, request, forwarded=True, speaker=speaker, part=part)
         return self._leader.send(call, timeout_s)
 
     def in_datacenter(self, name: str) -> Datacenter:
@@ -345,10 +345,10 @@ class ServerBackend(AskingBackend):
 
     async def _call_elsewhere(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
         """Send a call to another datacenter. As in Consul, a local token stays here, and the caller is anonymous."""
-        asked = CALLS.decode(call.body)
-        if not self._guard.is_local(asked.asker):
+        request = CALLS.decode(call.body)
+        if not self._guard.is_local(request.asker):
             return await self._remote.call(call, timeout_s=timeout_s, repeatable=repeatable)
-        call = replace(call, body=CALLS.encode(asked.said_by(replace(asked.asker, token=""))))
+        call = replace(call, body=CALLS.encode(request.said_by(replace(request.asker, token=""))))
         try:
             return await self._remote.call(call, timeout_s=timeout_s, repeatable=repeatable)
         except PermissionDenied as error:
@@ -403,7 +403,7 @@ class ServerBackend(AskingBackend):
         A follower relays the leader's response without decoding it. A blocking query is authorized again whenever ACLs
         change, because the calling agent may run an older version or be in another datacenter.
         """
-        query = cast(Asks[object], call.query)  # the result type varies by query, and is only passed through here
+        query = cast(ReadQuery[object], call.query)  # the result type varies by query, and is only passed through here
         is_health = isinstance(query.query if isinstance(query, ReadPeer) else query, ListServiceHealth)
         speaker = self._guard.of_prepared(call.asker) if is_health else call.asker
 
@@ -432,19 +432,19 @@ class ServerBackend(AskingBackend):
             return response
         if call.forwarded or self._leader.leadership.is_leader:
             raise not_held()
-        return await self._read_at_leader(cast(Asks[object], call.query), call.options, call.asker, 0.0, part)
+        return await self._read_at_leader(cast(ReadQuery[object], call.query), call.options, call.asker, 0.0, part)
 
     async def _pass_on(self, call: ElsewhereCall) -> bytes:
         """Serve a cross-datacenter RPC call if it is for this datacenter, or else relay it to its destination."""
         if call.datacenter != self._datacenter:
             if call.forwarded:
                 raise UnknownDatacenter(f"this is datacenter {self._datacenter}, not {call.datacenter[:64]!r}")
-            asked = CALLS.decode(call.body)
-            if asked.asker.prepared:  # the remote datacenter does not have this prepared query
-                call = replace(call, body=CALLS.encode(asked.said_by(self._guard.of_prepared(asked.asker))))
+            request = CALLS.decode(call.body)
+            if request.asker.prepared:  # the remote datacenter does not have this prepared query
+                call = replace(call, body=CALLS.encode(request.said_by(self._guard.of_prepared(request.asker))))
             return await self._call_elsewhere(call, timeout_s=ELSEWHERE_S, repeatable=False)
-        asked = CALLS.decode(call.body)
-        if isinstance(asked, _LOCAL_ONLY):
+        request = CALLS.decode(call.body)
+        if isinstance(request, _LOCAL_ONLY):
             # In particular, a datacenter's CA signs certificates only for its own agents.
-            raise Refused(f"{type(asked).__name__} is for the agents of datacenter {call.datacenter} only")
-        return await self._handle_call(asked.said_by(replace(asked.asker, agent=ELSEWHERE)))
+            raise Refused(f"{type(request).__name__} is for the agents of datacenter {call.datacenter} only")
+        return await self._handle_call(request.said_by(replace(request.asker, agent=ELSEWHERE)))

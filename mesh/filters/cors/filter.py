@@ -39,12 +39,12 @@ class CorsRules:
         credentials: Headers = ((b"access-control-allow-credentials", b"true"),) if cors.allow_credentials else ()
         preflight = list(credentials)
         self._echoed: list[tuple[bytes, bytes]] = []  # a response header, and the request header with its value
-        for name, asked, values in (
+        for name, requested, values in (
             (b"access-control-allow-methods", _REQUEST_METHOD, cors.allow_methods),
             (b"access-control-allow-headers", b"access-control-request-headers", cors.allow_headers),
         ):
             if values == ("*",):
-                self._echoed.append((name, asked))
+                self._echoed.append((name, requested))
             elif values:
                 preflight.append((name, ",".join(values).encode()))
         if cors.max_age_s is not None:
@@ -73,8 +73,8 @@ class CorsRules:
         if origin is None:
             return None if self._forward_unmatched or not first_value(head.headers, b"origin") else ()
         headers = [(_ALLOW_ORIGIN, origin), *self._preflight]
-        for name, asked in self._echoed:
-            value = joined_value(head.headers, asked)
+        for name, requested in self._echoed:
+            value = joined_value(head.headers, requested)
             if value:
                 headers.append((name, value))
         return tuple(headers)

@@ -148,8 +148,8 @@ def with_extensions(
     policies: Sequence[AccessPolicy], defined: Iterable[ExtAuthzProvider], extensions: Iterable[Extension]
 ) -> tuple[tuple[AccessPolicy, ...], tuple[ExtAuthzProvider, ...]]:
     """Return a workload's policies with one for each extension, and the providers that they all ask."""
-    asked = {one.provider for one in policies if not one.dry_run}
-    providers, added = [one for one in defined if one.name in asked], []
+    requested = {one.provider for one in policies if not one.dry_run}
+    providers, added = [one for one in defined if one.name in requested], []
     for name, provider in extensions:
         added.append(AccessPolicy("deny", (_EVERY_CALL,), name=name, provider=name))
         providers += filter(None, (provider,))

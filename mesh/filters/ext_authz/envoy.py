@@ -59,7 +59,7 @@ def ext_authz_filters(builder: Builder, name: str, config: ListenerConfig, marks
 def final_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
     """Return the filters just before the router."""
     filters = [_listener_filter(builder, one, config) for one in _providers(config) if one.after_routing]
-    if _rules_ask(config.router.routes):
+    if _rules_use_provider(config.router.routes):
         composite = extension("composite", "filters.http.composite.v3.Composite")
         fields = {"extension_config": composite}
         filters.append(extension(_OF_RULES, "common.matching.v3.ExtensionWithMatcher", fields))
@@ -86,7 +86,7 @@ def route_tables(name: str, config: ListenerConfig) -> dict[str, RouteTable]:
     table = config.router.routes
     if (table.hosts or config.is_chain) and any(not one.after_routing for one in _providers(config)):
         table = _routing_all(table)
-    if not _rules_ask(table):
+    if not _rules_use_provider(table):
         return {name: table}
 
     def denying(rule: Rule) -> Rule:
@@ -106,7 +106,7 @@ def _providers(config: ListenerConfig) -> list[ExtAuthzProvider]:
     return [] if config.authorization is None else [one.provider for one in config.authorization.ext_authz]
 
 
-def _rules_ask(table: RouteTable) -> bool:
+def _rules_use_provider(table: RouteTable) -> bool:
     return any(rule.ext_authz is not None for host in table.hosts for rule in host.rules)
 
 

@@ -69,8 +69,8 @@ def check_request(
     client, origin = connection.remote_address, request.origin
     source = _peer(client if origin is None else origin.client_address(client), connection.peer_uri_san)
     destination = _peer(connection.local_address, own_id if origin is None and connection.peer_uri_san else "")
-    asked = _field(1, timestamp) + _field(2, b"".join(http))
-    message = _field(1, _field(1, source) + _field(2, destination) + _field(4, asked))
+    requested = _field(1, timestamp) + _field(2, b"".join(http))
+    message = _field(1, _field(1, source) + _field(2, destination) + _field(4, requested))
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 

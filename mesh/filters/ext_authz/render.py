@@ -22,7 +22,7 @@ from mesh.traffic.route import RouteTable
 _DENIED = "so the requests for it are denied"
 
 
-def _asked(workload: WorkloadConfig) -> list[str]:
+def _used_providers(workload: WorkloadConfig) -> list[str]:
     return [*dict.fromkeys(one.provider for one in workload.authorization if one.provider and not one.dry_run)]
 
 
@@ -33,8 +33,8 @@ def provider_labels(config: EffectiveConfig, workload: WorkloadConfig) -> Iterat
 
 def grpc_targets(table: RouteTable) -> set[str]:
     """Return the targets that a table's rules ask over gRPC."""
-    asked = (rule.ext_authz for host in table.hosts for rule in host.rules)
-    return {one.target for one in asked if one is not None and one.is_grpc}
+    requested = (rule.ext_authz for host in table.hosts for rule in host.rules)
+    return {one.target for one in requested if one is not None and one.is_grpc}
 
 
 def _label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
@@ -63,7 +63,7 @@ def with_providers(
 ) -> SidecarConfig:
     """Add the usable providers and their targets. `target_of` renders a label at a port, or returns None."""
     defined = {one.name: one for one in facts.workload.ext_authz}
-    for name in _asked(facts.workload):
+    for name in _used_providers(facts.workload):
         try:
             target = _target(defined, name, proxy.service, facts.config, target_of)
             if not target.plain and fold(target.service) == fold(proxy.service):
@@ -110,7 +110,7 @@ def with_sidecar_providers(sidecar: SidecarConfig, facts: SidecarFacts, warnings
         render = UpstreamRender(Upstream(known.chain.service), known, known.chain, facts.surroundings, warnings)
         return render.at_port(port, http=True)
 
-    if sidecar.inbound is None or not _asked(facts.workload):
+    if sidecar.inbound is None or not _used_providers(facts.workload):
         return sidecar
     for port in sidecar.inbound.ports:
         if port.protocol != "http" and has_provider(port.intentions):

@@ -193,19 +193,19 @@ def after(order: Order, outcome: Outcome, now_s: float) -> Order:
 
 def _suggested(order: Order, renew_at_s: float, retry_after_s: float, now_s: float) -> Order:
     least_s, most_s = SUGGESTION_INTERVAL_S
-    ask_at_s = now_s + min(max(retry_after_s, least_s), most_s)
-    return replace(order, suggested_at_s=renew_at_s or order.suggested_at_s, ask_suggestion_at_s=ask_at_s)
+    check_at_s = now_s + min(max(retry_after_s, least_s), most_s)
+    return replace(order, suggested_at_s=renew_at_s or order.suggested_at_s, ask_suggestion_at_s=check_at_s)
 
 
 def _failed(order: Order, failure: Failed, now_s: float) -> Order:
-    asked_s = min(failure.retry_after_s, WEEK_S) or (RATE_LIMIT_WAIT_S if failure.reason == "RateLimited" else 0.0)
+    requested_s = min(failure.retry_after_s, WEEK_S) or (RATE_LIMIT_WAIT_S if failure.reason == "RateLimited" else 0.0)
     if order.phase == "idle":  # the certificate is fine, and only the CA's suggestion is missing
-        return _suggested(order, 0.0, max(asked_s, _HOUR_S), now_s)
+        return _suggested(order, 0.0, max(requested_s, _HOUR_S), now_s)
     if failure.ends_order:
         order = replace(order, phase="idle", key="", url="", challenges=(), errors=0, failures=order.failures + 1)
         count, (first_s, last_s) = order.failures, FAILURE_BACKOFF_S
     else:
         order = replace(order, errors=order.errors + 1)
         count, (first_s, last_s) = order.errors, ERROR_BACKOFF_S
-    pause_s = max(asked_s, min(last_s, first_s * 2.0 ** min(count - 1, 32)))
+    pause_s = max(requested_s, min(last_s, first_s * 2.0 ** min(count - 1, 32)))
     return replace(order, reason=failure.reason, message=failure.message, retry_at_s=now_s + pause_s)

@@ -24,7 +24,7 @@ from mesh.gateways.consul.settings import (
 )
 from mesh.gateways.hostnames import ANY_HOST
 from mesh.gateways.model import Condition, Gateway, Listener, ListenerTls, Status
-from mesh.model.claims import asked_claims
+from mesh.model.claims import required_claims
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.resources.names import DEFAULT_NAMESPACE
@@ -204,7 +204,7 @@ class Binding:
             ranked,
             dict.fromkeys([rule.name for rule in every] or [self.route.tcp_rule.name], self.source),
             policies,
-            tuple(name for rule in every for match in rule.matches for name in asked_claims(match.headers)),
+            tuple(name for rule in every for match in rule.matches for name in required_claims(match.headers)),
         )
 
 

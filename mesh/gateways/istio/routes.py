@@ -10,7 +10,7 @@ from mesh.errors import ConfigError
 from mesh.gateways.hostnames import intersection
 from mesh.gateways.istio.merging import HTTPS_REDIRECT, is_catch_all, matches_everything
 from mesh.gateways.model import Condition, Status
-from mesh.model.claims import asked_claims
+from mesh.model.claims import required_claims
 from mesh.resources.caveats import invalid_rules
 from mesh.resources.document import Document
 from mesh.resources.istio.binding import RULE_FIELDS, bound_gateways, gateway_hosts, rules_at
@@ -127,7 +127,7 @@ class BoundRoute:
         if not (rules := self._rules[gateway, server.port]):
             return None
         sources = {rule.name: source for rule in rules}
-        claims = asked_claims(header for rule in rules for match in rule.matches for header in match.headers)
+        claims = required_claims(header for rule in rules for match in rule.matches for header in match.headers)
         rules = (HTTPS_REDIRECT, *rules) if server.https_redirect else rules
         hosts = tuple(VirtualHost(rules, name, (name,)) for name in names)
         return Attachment(place, source, hosts, (), sources, claims)

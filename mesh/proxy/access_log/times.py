@@ -194,8 +194,8 @@ def service_time_ms(exchange: LoggedExchange) -> int | None:
     """
     if not exchange.response_at:
         return None
-    asked_at = max(exchange.request_ended_at, exchange.delayed_until) or exchange.started_at
-    return milliseconds(asked_at, exchange.response_at)
+    requested_at = max(exchange.request_ended_at, exchange.delayed_until) or exchange.started_at
+    return milliseconds(requested_at, exchange.response_at)
 
 
 def milliseconds(first: float, last: float) -> int:

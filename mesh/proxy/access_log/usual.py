@@ -113,7 +113,7 @@ def consul_line(of_others: Line) -> Line:
     `of_others` is that compiled format. It handles the entries that are not requests.
     """
     stamp = Stamp('{"start_time":"%Y-%m-%dT%H:%M:%S.', 'Z"')
-    asked, response_members, agents, fars, nears = _Known(), _Known(), _Known(), _Known(), _Known()
+    request_members, response_members, agents, fars, nears = _Known(), _Known(), _Known(), _Known(), _Known()
 
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
         if not isinstance(exchange, Exchange):  # compiled code reads its fields ten times faster
@@ -124,9 +124,11 @@ def consul_line(of_others: Line) -> Line:
         started_at, response_at = exchange.started_at, exchange.response_at
 
         key: tuple[str | bytes, ...] = (exchange.route_name, method)
-        request = asked.get(key)
+        request = request_members.get(key)
         if request is None:
-            request = asked.keep(key, _named(("route_name", exchange.route_name), ("method", method)) + b',"path":')
+            request = request_members.keep(
+                key, _named(("route_name", exchange.route_name), ("method", method)) + b',"path":'
+            )
 
         result = exchange.response_head
         status = decimal(exchange.status if result is None else result.status)

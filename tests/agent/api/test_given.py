@@ -1,6 +1,6 @@
 """Answers that are made once for all who ask until something changes."""
 
-from agent.api.common.family import ASKED_MAX, KEPT_BYTES_MAX, KEPT_MIN, RESPONSE_OVERHEAD_BYTES, Given
+from agent.api.common.family import KEPT_BYTES_MAX, KEPT_MIN, REQUESTED_MAX, RESPONSE_OVERHEAD_BYTES, Given
 
 HEADERS = (("X-Consul-Index", "7"),)
 
@@ -49,7 +49,7 @@ def test_a_minimum_number_of_responses_is_cached_regardless_of_size():
 
 def test_nothing_is_cached_when_more_objects_alternate_than_fit():
     given, shape = Given(), Shapes()
-    values = [(number,) for number in range(ASKED_MAX + 1)]
+    values = [(number,) for number in range(REQUESTED_MAX + 1)]
     for value in values * 2:
         given.response(value, HEADERS, shape)
     assert len(shape.made) == 2 * len(values)

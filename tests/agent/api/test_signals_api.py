@@ -17,7 +17,7 @@ from mesh.model.acl import Rule
 from mesh.model.change import Change, Journal
 from mesh.signals.counts import Counts
 from mesh.signals.egress import EgressKey, EgressRow
-from mesh.signals.report import EdgeSignals, Signals, SignalsAsked, Silent
+from mesh.signals.report import EdgeSignals, MetricsRequest, Signals, Silent
 
 BUSY = EdgeSignals("web", "api", "http", 20.0, Counts(1200, 12, 30, 10, (0, 0, 0, 600, 600)), 60.0)
 TCP = EdgeSignals("api", "db", "tcp", 0.0, Counts(), 30.0)
@@ -30,7 +30,7 @@ REFUSED = EdgeSignals("", "db", "tcp", 0.0, Counts(denied=3), 30.0)
 
 
 async def ask(path: str, query: str = "", *, rights: Rights = ALL_RIGHTS, signals: Signals | None) -> dict:
-    async def gather(asked: SignalsAsked) -> EdgesGathered:
+    async def gather(asked: MetricsRequest) -> EdgesGathered:
         return EdgesGathered((), ("n1",), ("n2",), signals=signals)
 
     routes = (*SignalsApi("dc1", gather, journal, Runtime()).routes(), *EgressApi("dc1", gather).routes())

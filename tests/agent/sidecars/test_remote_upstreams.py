@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agent.rpc.failures import unknown_to_server
 from agent.sidecars.chain_check import check_chains
-from agent.sidecars.facts import ASKED_AT_ONCE
+from agent.sidecars.facts import CONCURRENT_QUERIES_MAX
 from agent.sidecars.remote_reads import IMPORT_WAIT_S, POLL_S, REMOTE_QUERIES
 from mesh.errors import Refused
 from mesh.model.catalog import PEER_PREFIX, Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
@@ -211,7 +211,7 @@ async def test_a_new_redirect_waits_briefly_for_the_import(autojump_clock, backe
 async def test_awaited_imports_do_not_delay_a_deny(autojump_clock, backend):
     await register_api(backend)
     await backend.apply(RemoteClusterSet(cluster(DC2)))
-    many = [Upstream(f"far-{at}", datacenter="dc2", local_bind_port=at + 1) for at in range(ASKED_AT_ONCE + 1)]
+    many = [Upstream(f"far-{at}", datacenter="dc2", local_bind_port=at + 1) for at in range(CONCURRENT_QUERIES_MAX + 1)]
     async with caller(backend, API) as agent:
         await settle()
         agent.services.put(WEB, proxy_of("web", upstreams=(API, *many)))

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from agent.dataplane.control import Observed, ObservedReply
 from agent.rpc.calls import (
     CALLS,
-    EdgesAsked,
     EdgesGatherCall,
     EdgesGathered,
     EdgesPollCall,
+    EdgesRequest,
     decode_result,
     encode_result,
 )
@@ -24,10 +24,10 @@ from agent.state.backends.edge_board import EXPECTED_CHECK_S, GATHER_S, GATHERS_
 from agent.workers.edges import EdgeReporter, TrafficMemory
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.errors import LimitExceeded, NotLeader, Refused, Unreachable
-from mesh.proxy.tap import TapAsked, TapFilter, Tapped, TapRecord
+from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport
 from mesh.signals.counts import Counts
-from mesh.signals.report import EdgeSignals, Signals, SignalsAsked
+from mesh.signals.report import EdgeSignals, MetricsRequest, Signals
 
 
 def saw(service: str, count: int) -> tuple[ObservedListener, ...]:
@@ -101,14 +101,14 @@ async def test_a_late_response_to_an_old_query_is_not_used_for_the_next(autojump
 
 async def test_a_poll_times_out_when_there_is_no_query(autojump_clock):
     started = trio.current_time()
-    assert await EdgeBoard().poll(EdgesPollCall("c1")) == EdgesAsked(0, 0.0)
+    assert await EdgeBoard().poll(EdgesPollCall("c1")) == EdgesRequest(0, 0.0)
     assert trio.current_time() == started + POLL_S
 
 
 @pytest.mark.parametrize(("hold_s", "held_s"), [(400.0, 400.0), (1e9, 600.0), (-1.0, 60.0), (float("nan"), 60.0)])
 async def test_an_agent_chooses_the_duration_of_its_poll_within_a_limit(autojump_clock, hold_s, held_s):
     started = trio.current_time()
-    assert await EdgeBoard().poll(EdgesPollCall("c1", hold_s=hold_s)) == EdgesAsked(0, 0.0)
+    assert await EdgeBoard().poll(EdgesPollCall("c1", hold_s=hold_s)) == EdgesRequest(0, 0.0)
     assert trio.current_time() == started + held_s
 
 
@@ -135,7 +135,7 @@ async def test_a_large_cluster_has_longer_to_respond_and_is_queried_less_often(a
 
     for node in nodes[:1500]:
         nursery.start_soon(respond, node)
-    call, started = EdgesGatherCall(1.0, signals=SignalsAsked(60.0)), trio.current_time()
+    call, started = EdgesGatherCall(1.0, signals=MetricsRequest(60.0)), trio.current_time()
     first = await board.gather(call, lambda: nodes)
     assert (len(first.answered), trio.current_time() - started) == (1500, 4.0)
     await trio.sleep(14.0)
@@ -183,9 +183,9 @@ class Polls:
 
     def __init__(self) -> None:
         self.calls: list[EdgesPollCall] = []
-        self.script = [EdgesAsked(0, 0.0), Unreachable("gone"), EdgesAsked(3, 60.0)]
+        self.script = [EdgesRequest(0, 0.0), Unreachable("gone"), EdgesRequest(3, 60.0)]
 
-    async def poll_edges(self, call: EdgesPollCall) -> EdgesAsked:
+    async def poll_edges(self, call: EdgesPollCall) -> EdgesRequest:
         self.calls.append(call)
         if not self.script:
             await trio.sleep_forever()
@@ -249,7 +249,7 @@ async def test_a_response_is_bounded_and_reports_what_it_omits(autojump_clock):
 
 async def test_an_agent_responds_to_queries_and_survives_failures(autojump_clock, nursery):
     polls = Polls()
-    polls.script.append(EdgesAsked(4, 0.0, "api"))
+    polls.script.append(EdgesRequest(4, 0.0, "api"))
     reporter = EdgeReporter(polls, TrafficMemory(Supervisor()), Views(), signals, random.Random(1), node="c1")
     nursery.start_soon(reporter.run)
     await trio.sleep(5.0)
@@ -320,7 +320,7 @@ async def test_every_agent_returns_its_requests_up_to_the_limit(autojump_clock, 
         polls = types.SimpleNamespace(poll_edges=board.poll)
         reporter = EdgeReporter(polls, TrafficMemory(Supervisor()), Views(), signals, random.Random(1), node=node)
         nursery.start_soon(reporter.run)
-    call = EdgesGatherCall(0.0, tap=TapAsked("key", TapFilter()))
+    call = EdgesGatherCall(0.0, tap=TapRequest("key", TapFilter()))
     gathered = await board.gather(call, lambda: ["c1", "c2", "gone"])
     everything = (request("/a"), request("/" + 1000 * "b"))
     assert gathered.tapped == (Tapped("c1", everything, 3), Tapped("c2", everything, 3))
@@ -328,7 +328,7 @@ async def test_every_agent_returns_its_requests_up_to_the_limit(autojump_clock, 
     crowd = [f"c{number}" for number in range(1, 8000)]
     gathered = await board.gather(call, lambda: crowd)
     assert gathered.tapped == (Tapped("c1", (request("/a"),), 3, 1), Tapped("c2", (request("/a"),), 3, 1))
-    gathered = await board.gather(replace(call, tap=TapAsked("one too many", TapFilter())), lambda: ["c1", "c2"])
+    gathered = await board.gather(replace(call, tap=TapRequest("one too many", TapFilter())), lambda: ["c1", "c2"])
     assert [one.problem for one in gathered.tapped] == ["8 taps are active"] * 2
 
 
@@ -340,7 +340,7 @@ def test_calls_and_responses_survive_the_wire(seed):
     assert decode_result(call, encode_result(call, gathered)) == gathered
 
 
-def signals(asked: SignalsAsked) -> Signals:
+def signals(asked: MetricsRequest) -> Signals:
     return Signals((EdgeSignals("web", "api", "http", 1.0, Counts(int(asked.window_s))),))
 
 
@@ -352,13 +352,13 @@ async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_
         while True:
             question = await board.poll(call)
             asked.append(node)
-            assert question.signals == SignalsAsked(60.0)
+            assert question.signals == MetricsRequest(60.0)
             call = EdgesPollCall(node, question.question, signals=signals(question.signals))
 
     nursery.start_soon(new_agent, "c1")
     nursery.start_soon(new_agent, "c2")
     nursery.start_soon(agent, board, "old", saw("api", 1), [])
-    call = EdgesGatherCall(1.0, signals=SignalsAsked(60.0))
+    call = EdgesGatherCall(1.0, signals=MetricsRequest(60.0))
     responses = []
 
     async def page() -> None:

@@ -8,7 +8,7 @@ import pytest
 from mesh.dns.message import decode_query, encode_reply
 from mesh.dns.records import AAAA, A, Record, parse_address
 from mesh.dns.settings import DnsSettings
-from mesh.dns.zone import AskRecursors, Zone
+from mesh.dns.zone import RecursorQuery, Zone
 from mesh.errors import DatacenterAway
 from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, Weights
 from mesh.model.check import Check
@@ -91,7 +91,7 @@ def ask(
     return dns.message.from_wire(wire, one_rr_per_rrset=True)
 
 
-def recursors(asked: AskRecursors) -> tuple[Record, ...]:
+def recursors(asked: RecursorQuery) -> tuple[Record, ...]:
     """What other name servers say of any name."""
     return address_of(asked.name, "192.0.2.1"), address_of(asked.name, "2001:db8::1")
 

@@ -11,10 +11,10 @@ from mesh.model.match import NamedMatch, StringMatch
 from mesh.proxy.retry import (
     OVERRIDE_HEADERS,
     RETRY_AFTER_MAX_S,
-    asked_pause_s,
     compile_retry,
     hedge_verdict,
     lost_keepalive_race,
+    requested_delay_s,
     retry_verdict,
 )
 from mesh.traffic.policy import RetryPolicy
@@ -242,7 +242,7 @@ def test_backoff_is_uniform_below_a_growing_bound(retry_number, most):
     ],
 )
 def test_a_servers_retry_delay_is_parsed(headers, asked):
-    assert asked_pause_s(response(503, **headers), 1000.0) == asked
+    assert requested_delay_s(response(503, **headers), 1000.0) == asked
 
 
 def test_a_servers_retry_delay_is_used_only_if_the_policy_enables_it():

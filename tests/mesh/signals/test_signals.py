@@ -6,7 +6,7 @@ import pytest
 
 from mesh.signals.counts import Counts, percentile
 from mesh.signals.memory import EDGES_MAX, Counted, Memory, Shown
-from mesh.signals.report import EdgeSignals, Signals, SignalsAsked, Silent, build_report, by_destination, merged
+from mesh.signals.report import EdgeSignals, MetricsRequest, Signals, Silent, build_report, by_destination, merged
 
 BOUNDS = (10.0, 100.0, 250.0)
 WEB_API = ("web", "api", "http")
@@ -23,12 +23,12 @@ def shown(*rows: Counted, lived_s: float = 1.0) -> Shown:
 def test_a_rate_is_the_difference_between_two_samples():
     memory = Memory()
     memory.take({1: shown(counted(1000))}, 0.0, 60.0)  # from before anybody looked
-    assert build_report(memory, SignalsAsked()).edges == ()
+    assert build_report(memory, MetricsRequest()).edges == ()
     for at in range(10, 70, 10):
         memory.take({1: shown(counted(1000 + at))}, float(at), 60.0 + at)
-    (edge,) = build_report(memory, SignalsAsked(60.0)).edges
+    (edge,) = build_report(memory, MetricsRequest(60.0)).edges
     assert (edge.rate, edge.counts.requests, edge.counts.latencies) == (1.0, 60, (60,))
-    (edge,) = build_report(memory, SignalsAsked(20.0)).edges
+    (edge,) = build_report(memory, MetricsRequest(20.0)).edges
     assert (edge.rate, edge.counts.requests) == (1.0, 20)
 
 
@@ -37,7 +37,7 @@ def test_a_new_worker_that_misses_its_first_poll_is_counted_from_zero():
     memory.take({}, 0.0, 60.0)
     memory.take({}, 10.0, 70.0)
     memory.take({1: shown(counted(20), lived_s=18.0)}, 20.0, 80.0)
-    (edge,) = build_report(memory, SignalsAsked(60.0)).edges
+    (edge,) = build_report(memory, MetricsRequest(60.0)).edges
     assert edge.counts.requests == 20
 
 
@@ -80,13 +80,13 @@ def test_an_edge_without_traffic_stays_for_an_hour_and_the_minutes_add_up():
     memory.take({1: shown(counted(4, 1))}, 10.0, 6010.0)
     for at in range(70, 3600, 60):
         memory.take({1: shown(counted(4, 1))}, float(at), 6000.0 + at)
-    (edge,) = build_report(memory, SignalsAsked(60.0)).edges
+    (edge,) = build_report(memory, MetricsRequest(60.0)).edges
     assert (edge.rate, edge.counts.requests, edge.last_at_s) == (0.0, 0, 6010.0)
-    minutes = build_report(memory, SignalsAsked(0.0, "API")).minutes
+    minutes = build_report(memory, MetricsRequest(0.0, "API")).minutes
     assert (len(minutes), minutes[100].requests, sum(one.requests for one in minutes.values())) == (60, 4, 4)
     assert memory.window(3600.0)[1] == {WEB_API: Counts(4, 1, latencies=(4,))}
     memory.take({1: shown(counted(4, 1))}, 3620.0, 9620.0)
-    assert build_report(memory, SignalsAsked(60.0)).edges == ()
+    assert build_report(memory, MetricsRequest(60.0)).edges == ()
 
 
 def test_a_clock_that_is_set_back_loses_nothing():
@@ -115,7 +115,7 @@ def test_agent_reports_add_up_in_any_order():
         memory.take({1: shown()}, 0.0, 0.0)
         rows = [counted(rng.randrange(1, 99), source=rng.choice("abc"), number=one) for one in range(9)]
         memory.take({1: shown(*rows)}, 10.0, 10.0)
-        responses.append(build_report(memory, SignalsAsked()))
+        responses.append(build_report(memory, MetricsRequest()))
     whole = merged(responses)
     shuffled = merged(rng.sample(responses, len(responses)))
     assert [(edge.source, edge.counts) for edge in whole.edges] == [

@@ -3,19 +3,19 @@
 from functools import partial
 
 from mesh.model.command import COMMAND_CODEC, Command, Rejected
-from mesh.model.query import Asks, MatchIntentions
+from mesh.model.query import MatchIntentions, ReadQuery
 from mesh.state.fsm import Fsm
 from mesh.state.queries import Reading, run
 from mesh.state.store import Store
 from mesh.state.watch import WatchRegistry
 
 
-def readings(store: Store, queries: tuple[Asks[object], ...]) -> list[Reading[object]]:
+def readings(store: Store, queries: tuple[ReadQuery[object], ...]) -> list[Reading[object]]:
     """Every query's answer now."""
     return [run(store, query) for query in queries]
 
 
-def assert_changes_are_told(history: list[Command], queries: tuple[Asks[object], ...]) -> None:
+def assert_changes_are_told(history: list[Command], queries: tuple[ReadQuery[object], ...]) -> None:
     """A changed answer has the index of the change, and its watchers, but no others, are woken."""
     fsm, registry = Fsm(Store()), WatchRegistry()
     before, hash_before = readings(fsm.store, queries), fsm.state_hash()

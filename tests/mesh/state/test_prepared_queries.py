@@ -23,7 +23,7 @@ from mesh.model.coordinate import NodeCoordinate
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery, Template
 from mesh.model.query import GetPreparedQuery, ListPreparedQueries, ResolvePreparedQuery
 from mesh.model.session import Session
-from mesh.prepared_queries import Asker, execute
+from mesh.prepared_queries import QueryOrigin, execute
 from mesh.state import queries, snapshot
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
@@ -171,7 +171,7 @@ def found(fsm: Fsm, wanted: ServiceQuery, *, seed: int = 1, **options: object) -
     apply(
         fsm, PreparedQuerySet(PreparedQuery("id", wanted, "name"), must_exist="id" in fsm.store.prepared_queries.rows)
     )
-    steps = execute("name", Asker("n7", "10.0.0.5"), random.Random(seed), **options)
+    steps = execute("name", QueryOrigin("n7", "10.0.0.5"), random.Random(seed), **options)
     return [row.node.node for row in outcome(steps, {"dc1": fsm.store}).rows]
 
 
@@ -241,6 +241,6 @@ def test_without_local_instances_other_datacenters_are_queried_in_order(failover
     here = state(instance(1, "warning"), PreparedQuerySet(PreparedQuery("id", wanted, "name")))
     far = state(instance(2), instance(3), instance(4, "critical"))
     stores = {"here": here.store, "empty": state().store, "away": None, "far": far.store, "farther": far.store}
-    found = outcome(execute("name", Asker("n7"), random.Random(1), limit=1), stores)
+    found = outcome(execute("name", QueryOrigin("n7"), random.Random(1), limit=1), stores)
     assert (found.datacenter, found.failovers) == (datacenter, failovers)
     assert len(found.rows) == bool(datacenter)

@@ -27,7 +27,6 @@ from mesh.model.command import (
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.query import (
-    Asks,
     GetCaRoots,
     GetConfigEntry,
     GetIntention,
@@ -46,6 +45,7 @@ from mesh.model.query import (
     ListServices,
     ListVirtualIps,
     MatchIntentions,
+    ReadQuery,
     result_codec,
 )
 from mesh.state import snapshot
@@ -179,7 +179,7 @@ virtual_histories = st.builds(
 )
 histories = st.one_of(catalog_histories, virtual_histories, other_histories)
 
-CATALOG_QUERIES: tuple[Asks[object], ...] = (
+CATALOG_QUERIES: tuple[ReadQuery[object], ...] = (
     ListNodes(),
     ListNodes(meta={"rack": "1"}),
     ListServices(),
@@ -198,7 +198,7 @@ CATALOG_QUERIES: tuple[Asks[object], ...] = (
     ListVirtualIps(),
     ListVirtualIps(with_addresses=True),
 )
-OTHER_QUERIES: tuple[Asks[object], ...] = (
+OTHER_QUERIES: tuple[ReadQuery[object], ...] = (
     *(GetKv(key) for key in KEYS),
     *(ListKv(prefix) for prefix in ("", *KEYS, "c")),
     ListKvKeys("a", "/"),

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 
 from mesh.errors import DatacenterAway, MeshError, UnknownDatacenter
-from mesh.model.query import Asks
-from mesh.model.steps import AskDatacenters, AskElsewhere, AskOthers, ResultT, Steps
+from mesh.model.query import ReadQuery
+from mesh.model.steps import DatacentersQuery, NonLocalQuery, RemoteQuery, ResultT, Steps
 from mesh.state import queries
 from mesh.state.store import Store
 
@@ -13,24 +13,24 @@ def outcome(
     steps: Steps[ResultT],
     stores: Mapping[str, Store | None],
     *,
-    otherwise: Callable[[Asks[object]], object] | None = None,
+    otherwise: Callable[[ReadQuery[object]], object] | None = None,
 ) -> ResultT:
     """What the steps come to in the first datacenter; the others follow by distance, None for one that is away.
 
     `otherwise` answers what no state does.
     """
 
-    def answer(asked: Asks[object], datacenter: str) -> object:
-        if isinstance(asked, AskElsewhere):
+    def answer(asked: ReadQuery[object], datacenter: str) -> object:
+        if isinstance(asked, RemoteQuery):
             return answer(asked.query, asked.datacenter)
         if datacenter not in stores:
             raise UnknownDatacenter("No path to datacenter")
         store = stores[datacenter]
         if store is None:
             raise DatacenterAway("Remote DC has no server currently reachable")
-        if isinstance(asked, AskDatacenters):
+        if isinstance(asked, DatacentersQuery):
             return datacenter, *(name for name in stores if name != datacenter)
-        if isinstance(asked, AskOthers):
+        if isinstance(asked, NonLocalQuery):
             assert otherwise is not None
             return otherwise(asked)
         return queries.run(store, asked).value

@@ -9,7 +9,7 @@ from agent.system.runtime import Runtime
 from mesh.errors import MeshError, NoLeader, Refused, UnknownDatacenter, Unreachable
 from mesh.model.ca import CaConfig, IssuedLeaf
 from mesh.model.command import COMMAND_CODEC, Command, CommandResult
-from mesh.model.query import Asks, IndexedResult, QueryResultT, ReadMeta, ReadOptions
+from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.session import Session
 from mesh.state import queries
 from mesh.state.fsm import Fsm
@@ -61,7 +61,7 @@ class MemoryBackend:
         self.registry.notify(self.fsm.take_changes())
         return result
 
-    async def read(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         await trio.lowlevel.checkpoint()
         self.options.append(options)
         until = trio.current_time() + options.wait_s
@@ -84,13 +84,13 @@ class MemoryBackend:
         trio.lowlevel.current_trio_token().run_sync_soon(apply)
         return True
 
-    def tell_change(self, query: Asks[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
+    def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
         reading = queries.run(self.fsm.store, query)
         if self._failure is not None or reading.index != index:
             return None
         return self.registry.register(reading.watch_keys, wake).close
 
-    def read_at_once(self, query: Asks[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         return None
 
     async def renew_session(self, session_id: str) -> Session | None:
