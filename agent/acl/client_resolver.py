@@ -53,7 +53,7 @@ class ClientResolver:
         """
         self._servers = servers
         self._rng = rng
-        self._refuses_when_down = down_policy == "deny"
+        self._denies_when_down = down_policy == "deny"
         self._saved = SavedMode(data_dir)
         self._mode: Mode = "deny" if self._saved.mode in (None, "off") else self._saved.mode
         self._default: Default = "deny"  # until a server responds, unknown tokens are denied
@@ -84,7 +84,7 @@ class ClientResolver:
         kept = self._kept.get(secret or ANONYMOUS_SECRET)
         if kept is None:
             return None
-        is_current = kept.answer.index >= self._index if self._hears else not self._refuses_when_down
+        is_current = kept.answer.index >= self._index if self._hears else not self._denies_when_down
         return kept.rights if is_current else None
 
     async def rights(self, secret: str) -> Rights:
@@ -115,7 +115,7 @@ class ClientResolver:
             self._kept.pop(secret, None)
             raise
         except _AWAY:
-            if kept is None or self._refuses_when_down:
+            if kept is None or self._denies_when_down:
                 raise
             return kept.rights
         self._kept.pop(secret, None)

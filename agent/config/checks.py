@@ -12,7 +12,7 @@ from agent.config.given import Given
 from agent.config.tls import check_grpc, check_https, check_rpc
 from agent.config.values import AgentConfig, LimitMode, Listener, Telemetry
 from agent.net.addresses import UNIX_PREFIX, split_address
-from agent.parsing.notices import refuse
+from agent.parsing.notices import reject_or_warn
 from mesh.dns.records import is_domain_name, parse_address
 from mesh.dns.settings import NAME_KINDS, DnsSettings, RecursorStrategy
 from mesh.names import is_datacenter_name, is_node_name
@@ -118,9 +118,9 @@ def _check_joins(given: Given) -> None:
                     f"cloud auto-join (provider {provider[1]}) is not supported: list the agents' addresses, or a "
                     "DNS name"
                 )
-                refuse(given.error(key, f"{problem} that resolves to them"))
+                reject_or_warn(given.error(key, f"{problem} that resolves to them"))
             elif _NO_HOST.search(text):
-                refuse(given.error(key, f"{text!r} is not a valid address: use one host or host:port per item"))
+                reject_or_warn(given.error(key, f"{text!r} is not a valid address: use one host or host:port per item"))
 
 
 def _check_telemetry(given: Given, telemetry: Telemetry) -> None:

@@ -9,9 +9,9 @@ import msgspec
 from agent.config.documents import Document, Keys, Origin
 from agent.config.flags import FLAGS
 from agent.config.keys import KEYS, Key
-from agent.config.unsupported import refusal
+from agent.config.unsupported import unsupported_message
 from agent.config.values import PORT_OFF, RawDefinition
-from agent.parsing.notices import is_lenient, refuse
+from agent.parsing.notices import is_lenient, reject_or_warn
 from agent.parsing.strict_json import MalformedJson, lenient, missing_unit, parse_duration_s
 from mesh.errors import ConfigError
 
@@ -95,7 +95,7 @@ class Given(msgspec.Struct):
         elif key in KEYS:
             self._merge(key, value, origin)
         else:
-            raise ConfigError(f"{origin}: {refusal(key) or f'unknown key{_suggestion(key, prefix)}'}")
+            raise ConfigError(f"{origin}: {unsupported_message(key) or f'unknown key{_suggestion(key, prefix)}'}")
 
 
 def is_list_flag(name: str) -> bool:
@@ -185,7 +185,7 @@ def _duration_s(key: Key, value: str | int, origin: Origin | str) -> float:
         bare = ConfigError(f"{origin}: {problem}")
         if not key.low <= seconds <= key.high:  # earlier releases rejected this too, so there is no leniency
             raise bare
-        refuse(bare)
+        reject_or_warn(bare)
     return _in_range(key, seconds, origin)
 
 

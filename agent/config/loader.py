@@ -35,7 +35,7 @@ from agent.config.values import (
 )
 from agent.logs.targets import SYSLOG_FACILITIES
 from agent.net.addresses import join_address, split_address
-from agent.parsing.notices import about, notice, refuse
+from agent.parsing.notices import about, notice, reject_or_warn
 from mesh.ca.settings import canonical, read_settings
 from mesh.dns.records import parse_address
 from mesh.errors import ConfigError, Refused
@@ -338,7 +338,7 @@ def _settled(given: Given, config: AgentConfig) -> AgentConfig:
     if config.ports.https != PORT_OFF and not ((tls.cert_file and tls.key_file) or config.serves_own_certificate):
         # Consul listens anyway and fails every handshake. Test harnesses often set this port without using it.
         text = "needs tls.https.cert_file and tls.https.key_file, or those of tls.defaults, or auto_encrypt.tls"
-        refuse(given.error("ports.https", text))
+        reject_or_warn(given.error("ports.https", text))
         changes["ports"] = msgspec.structs.replace(config.ports, https=PORT_OFF)
     changes["ui"] = msgspec.structs.replace(config.ui, content_path=_content_path(given, config.ui.content_path))
     changes["default_query_time_s"] = min(config.default_query_time_s, config.max_query_time_s)

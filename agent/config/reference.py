@@ -97,7 +97,9 @@ _KINDS = {
 def reference() -> str:
     """Return the reference page as Markdown."""
     *others, last = (f"`.{each}`" for each in FORMATS)
-    return "\n".join([HEAD.replace("FORMATS", f"{', '.join(others)} or {last}"), *_keys(), *_flags(), *_refused(), ""])
+    return "\n".join(
+        [HEAD.replace("FORMATS", f"{', '.join(others)} or {last}"), *_keys(), *_flags(), *_unsupported_sections(), ""]
+    )
 
 
 def _keys() -> Iterator[str]:
@@ -137,7 +139,7 @@ def _flags() -> Iterator[str]:
     yield from _table(("Flag", "Key", "Description"), ((f"`-{one.name}`", f"`{one.key}`", one.help) for one in FLAGS))
 
 
-def _refused() -> Iterator[str]:
+def _unsupported_sections() -> Iterator[str]:
     yield "\n## Unsupported Consul keys\n"
     yield "An agent rejects these keys at start and names them in the error, so that none is silently ignored.\n"
     for title, names in (("Not supported yet", NOT_SUPPORTED_YET), ("Consul Enterprise only", ENTERPRISE)):

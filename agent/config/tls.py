@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.config.given import Given
 from agent.config.keys import KEYS, OLD_TLS_NAMES
 from agent.config.values import PORT_OFF, RpcTls, TlsListener
-from agent.parsing.notices import refuse
+from agent.parsing.notices import reject_or_warn
 from mesh.errors import ConfigError
 
 TLS_VERSIONS: Mapping[str, ssl.TLSVersion] = {
@@ -65,7 +65,7 @@ def _defaults_serve_xds(given: Given) -> bool:
     try:
         check_https(given, listener, "tls.defaults")
     except ConfigError as error:  # earlier releases ignored the port, so the other listeners may complete the defaults
-        refuse(ConfigError(f"{error}; xDS over TLS stays off until you set tls.grpc"))
+        reject_or_warn(ConfigError(f"{error}; xDS over TLS stays off until you set tls.grpc"))
         return False
     return True
 

@@ -43,7 +43,7 @@ ENTERPRISE: frozenset[str] = frozenset(_ENTERPRISE.split())
 NOT_SUPPORTED_YET: frozenset[str] = frozenset(_LATER.split())
 
 
-def refusal(key: str) -> str:
+def unsupported_message(key: str) -> str:
     """Return the error message for an unsupported key, or "" for any other key."""
     if key in ENTERPRISE:
         return "this Consul Enterprise key is not supported; remove it"

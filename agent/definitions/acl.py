@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from agent.definitions.acl_rules import RULES_MAX, policy_rules
-from agent.definitions.fields import refuse_tenancy
+from agent.definitions.fields import reject_tenancy
 from agent.parsing.strict_json import Fields
 from mesh.acl.builtin import TEMPLATES
 from mesh.acl.names import (
@@ -30,7 +30,7 @@ _Named = TypeVar("_Named", AclPolicy, AclRole)
 
 def read_policy(fields: Fields, policy_id: str) -> AclPolicy:
     """Parse a policy. Raises MalformedJson, or Refused with Consul's message."""
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     name, text = fields.text("Name"), fields.text("Rules")
     require_policy_name(name)
     rules = policy_rules(text, rules_max=RULES_MAX)
@@ -42,7 +42,7 @@ def read_role(fields: Fields, role_id: str, policies: Sequence[AclPolicy]) -> Ac
 
     `policies` is the list of all existing policies, in which the role's policies are looked up by ID or name.
     """
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     name = fields.text("Name")
     require_plain_name("Role", name, ROLE_NAME_MAX)
     return AclRole(role_id, name, fields.text("Description"), read_grants(fields, policies, "role"))

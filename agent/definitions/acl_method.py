@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, Literal, cast
 
-from agent.definitions.fields import refuse_tenancy
+from agent.definitions.fields import reject_tenancy
 from agent.parsing.strict_json import Fields
 from mesh.acl.builtin import TEMPLATES
 from mesh.acl.logins import jwt_method
@@ -87,7 +87,7 @@ METHOD_TYPES: Final[Mapping[str, Callable[[Mapping[str, object]], None]]] = {
 
 def read_method(fields: Fields, name: str) -> AclAuthMethod:
     """Parse an auth method. Raises MalformedJson, or Refused with Consul's message."""
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     require_plain_name("Auth Method", name, METHOD_NAME_MAX)
     kind, config = fields.text("Type"), fields.mapping("Config")
     if kind not in METHOD_TYPES:
@@ -105,7 +105,7 @@ def read_method(fields: Fields, name: str) -> AclAuthMethod:
 
 def read_binding_rule(fields: Fields, rule_id: str) -> AclBindingRule:
     """Parse a binding rule. The caller checks that its auth method exists. Raises MalformedJson or Refused."""
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     method, bind_type, name = fields.text("AuthMethod"), fields.text("BindType"), fields.text("BindName")
     if not method:
         raise Refused("Invalid Binding Rule: no AuthMethod is set")

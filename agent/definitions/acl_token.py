@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agent.definitions.acl import GRANT_FIELDS, linked, read_grants
-from agent.definitions.fields import refuse_tenancy
+from agent.definitions.fields import reject_tenancy
 from agent.parsing.strict_json import Fields, MalformedJson
 from mesh.errors import Refused
 from mesh.model.acl import AclPolicy, AclRole, AclToken
@@ -92,7 +92,7 @@ def _granted(fields: Fields, token: AclToken, links: Links) -> AclToken:
 
 
 def _require_current(fields: Fields) -> None:
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     for name in ("Rules", "Type"):
         if fields.text(name):
             raise Refused(f"{name}: legacy tokens (before Consul 1.4) are not supported; give the token a policy")

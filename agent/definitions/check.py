@@ -5,7 +5,7 @@ from typing import Literal, cast, get_args
 
 import msgspec
 
-from agent.definitions.fields import holds_something, refuse_tenancy
+from agent.definitions.fields import holds_something, reject_tenancy
 from agent.net.addresses import split_address
 from agent.parsing.notices import is_lenient, notice
 from agent.parsing.strict_json import Fields
@@ -115,7 +115,7 @@ def _check(fields: Fields) -> CheckDefinition:
     """Parse and validate one health check definition. Raises MalformedJson or InvalidRequest if it is invalid."""
     # As in Consul, some fields are accepted and ignored: `Shell`, because a script is an argument list, and `ProxyHTTP`
     # and `ProxyGRPC`, because the agent decides which checks go through a sidecar.
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     if fields.text("ID") and fields.text("CheckID") and fields.text("ID") != fields.text("CheckID"):
         raise InvalidRequest("ID and CheckID differ")
     deregister_s = fields.duration_s("DeregisterCriticalServiceAfter")

@@ -10,7 +10,7 @@ from agent.definitions.certificate_check import check_certificate
 from agent.definitions.entry_decoder import EntryDecoder, go_kind
 from agent.definitions.entry_normal import normalize
 from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, Object, Shape, shape_of
-from agent.parsing.notices import collected, is_lenient, notice, refuse
+from agent.parsing.notices import collected, is_lenient, notice, reject_or_warn
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Code, ConfigError, InvalidRequest, Refused
 from mesh.filters.ext_authz.consul import check_extensions
@@ -89,7 +89,7 @@ def checked_config_entry(body: object) -> ConfigEntry:
         check_certificate(entry)
         check_extensions(entry)
         for problem in (*long_lists(entry), *not_followed(entry), *gateway_entry_problems(entry)):
-            refuse(Refused(problem))
+            reject_or_warn(Refused(problem))
         for text in (*without_effect(entry), *_about_tokens(entry)):
             notice(text)
     except ConfigError as error:
@@ -121,7 +121,7 @@ def _about_tokens(entry: ConfigEntry) -> Iterator[str]:
     try:
         provider = jwt_provider(entry)
     except ConfigError as error:
-        refuse(Refused(str(error)))
+        reject_or_warn(Refused(str(error)))
         return
     for name, why in _IDLE_OF_PROVIDERS.items():
         if is_set(entry.body, name):
@@ -141,7 +141,7 @@ def _check_filter(text: str) -> None:
     try:
         Filter(text, fields=SUBSET_FIELDS)
     except InvalidRequest as error:  # an unknown field would match no instance
-        refuse(ConfigError(str(error).removeprefix(FAILED)))
+        reject_or_warn(ConfigError(str(error).removeprefix(FAILED)))
 
 
 def canonical_permissions(value: object) -> list[object]:

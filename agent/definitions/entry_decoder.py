@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import cache
 
 from agent.definitions.entry_shapes import Always, Kept, Named, Object, Shape
-from agent.parsing.notices import refuse
+from agent.parsing.notices import reject_or_warn
 from agent.parsing.strict_json import Block, MalformedJson, UnknownField, missing_unit, says_nothing, text_as_written
 from mesh.errors import listed
 from mesh.model.duration import format_duration, parse_duration_ns
@@ -135,15 +135,15 @@ class EntryDecoder:
         This applies only if the conversion to a string would change the text, as with `1.10` or `on`.
         """
         if text := text_as_written(container, key):
-            self._refuse(f"'{where}' must be a string: write \"{text}\" in quotes")
+            self._reject(f"'{where}' must be a string: write \"{text}\" in quotes")
 
-    def _refuse(self, problem: str) -> None:
+    def _reject(self, problem: str) -> None:
         """Record `problem`, which describes invalid input that earlier releases accepted, as a decoding error.
 
         In lenient mode, which is used for files from those releases, record it as a warning instead.
         """
         try:
-            refuse(MalformedJson(problem))
+            reject_or_warn(MalformedJson(problem))
         except MalformedJson:
             self._problems.append(problem)
 
@@ -183,7 +183,7 @@ class EntryDecoder:
                 return None
         else:
             if problem := missing_unit(value):
-                self._refuse(f"'{where}': {problem}")
+                self._reject(f"'{where}': {problem}")
             nanoseconds = int(self._number(value, where, whole=True))
         if not as_text:
             return nanoseconds

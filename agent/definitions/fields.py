@@ -10,7 +10,7 @@ from mesh.model.ports import PORT_PROTOCOLS
 PORT_MAX = 65535
 
 
-def refuse_unsupported(fields: Fields, names: Iterable[str], what: str) -> None:
+def reject_unsupported(fields: Fields, names: Iterable[str], what: str) -> None:
     """Raise InvalidRequest if any of the unsupported fields in `names` is set to a non-empty value.
 
     `what` names the kind of definition in the message, such as "proxy". Empty values are allowed, because Consul's Go
@@ -34,7 +34,7 @@ def require_none(problems: Sequence[str]) -> None:
         raise InvalidRequest(f"Validation failed: {listed(problems)}")
 
 
-def refuse_tenancy(fields: Fields) -> None:
+def reject_tenancy(fields: Fields) -> None:
     """Raise InvalidRequest for a namespace or partition other than the default."""
     for name in ("Namespace", "Partition"):
         if fields.text(name) not in ("", "default"):

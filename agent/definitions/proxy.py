@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Literal, cast
 
-from agent.definitions.fields import ports, refuse_unsupported
-from agent.parsing.notices import notice, refuse
+from agent.definitions.fields import ports, reject_unsupported
+from agent.parsing.notices import notice, reject_or_warn
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import (
@@ -50,9 +50,9 @@ def proxy_definition(value: object, *, as_sent: bool = False) -> Proxy:
     implement, such as socket paths, are accepted.
     """
     fields = Fields(value, _PROXY_FIELDS, where="Proxy")
-    refuse_unsupported(fields, _PROXY_LATER, "proxy")
+    reject_unsupported(fields, _PROXY_LATER, "proxy")
     if not as_sent:
-        _refuse_idle(fields)
+        _reject_unimplemented(fields)
     upstreams = fields.items("Upstreams")
     if len(upstreams) > UPSTREAMS_MAX:
         raise InvalidRequest(
@@ -81,24 +81,26 @@ def proxy_definition(value: object, *, as_sent: bool = False) -> Proxy:
     return proxy
 
 
-def _refuse_idle(fields: Fields) -> None:
+def _reject_unimplemented(fields: Fields) -> None:
     """Reject proxy settings that sidecars do not implement."""
     if fields.text("LocalServiceSocketPath"):
-        refuse(InvalidRequest("Proxy.LocalServiceSocketPath is not supported yet: sidecars reach applications by port"))
+        reject_or_warn(
+            InvalidRequest("Proxy.LocalServiceSocketPath is not supported yet: sidecars reach applications by port")
+        )
     if problem := protocol_problem(LenientTable(fields.mapping("Config")).text("protocol"), "Proxy.Config.protocol"):
-        refuse(InvalidRequest(problem))
+        reject_or_warn(InvalidRequest(problem))
     if is_misspelled_owner(owner := fields.mapping("Config").get(OWNER)):
-        refuse(InvalidRequest(f"Invalid Proxy.Config.{OWNER} {owner!r}: use {' or '.join(OWNERS)}"))
+        reject_or_warn(InvalidRequest(f"Invalid Proxy.Config.{OWNER} {owner!r}: use {' or '.join(OWNERS)}"))
 
 
-def _refuse_idle_upstream(upstream: Upstream) -> None:
+def _reject_unimplemented_upstream(upstream: Upstream) -> None:
     where = f"Invalid upstream {upstream.destination_name}:"
     if upstream.datacenter and not upstream.destination_peer and not is_datacenter_name(upstream.datacenter):
-        refuse(InvalidRequest(f"{where} Datacenter {upstream.datacenter!r} is not the name of a datacenter"))
+        reject_or_warn(InvalidRequest(f"{where} Datacenter {upstream.datacenter!r} is not the name of a datacenter"))
     if upstream.local_bind_socket_path:
-        refuse(InvalidRequest(f"{where} LocalBindSocketPath is not supported yet; use LocalBindPort instead"))
+        reject_or_warn(InvalidRequest(f"{where} LocalBindSocketPath is not supported yet; use LocalBindPort instead"))
     if problem := protocol_problem(LenientTable(upstream.config).text("protocol"), "Config.protocol"):
-        refuse(InvalidRequest(f"{where} {problem}"))
+        reject_or_warn(InvalidRequest(f"{where} {problem}"))
 
 
 def expose_definition(value: object) -> Expose:
@@ -135,7 +137,7 @@ def _upstream(value: object, index: int, *, as_sent: bool) -> Upstream:
     for name in ("DestinationNamespace", "DestinationPartition"):
         if fields.text(name) not in ("", "default"):
             raise InvalidRequest(f"Invalid upstream: {name} {fields.text(name)!r}: only the default one is supported")
-    refuse_unsupported(fields, ("LocalBindSocketMode",), "upstream")
+    reject_unsupported(fields, ("LocalBindSocketMode",), "upstream")
     upstream = Upstream(
         destination_name=fields.text("DestinationName"),
         destination_type=cast(
@@ -151,7 +153,7 @@ def _upstream(value: object, index: int, *, as_sent: bool) -> Upstream:
         mesh_gateway_mode=_mesh_gateway_mode(fields),
     )
     if not as_sent:
-        _refuse_idle_upstream(upstream)
+        _reject_unimplemented_upstream(upstream)
     return upstream
 
 

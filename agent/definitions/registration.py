@@ -18,7 +18,7 @@ from agent.definitions.service import (
     with_default_addresses,
 )
 from agent.definitions.sidecar import sidecar_definition
-from agent.parsing.notices import about, notice, refuse
+from agent.parsing.notices import about, notice, reject_or_warn
 from agent.parsing.strict_json import Fields, MalformedJson, UnknownField, snake_case
 from mesh.errors import ConfigError, InvalidRequest, Refused
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
@@ -51,17 +51,17 @@ def service_definition(body: object) -> ServiceDefinition:
         if service.kind:
             raise InvalidRequest("Invalid SidecarService: only a typical service can have one, not a proxy or gateway")
         if service.socket_path:
-            refuse(
+            reject_or_warn(
                 InvalidRequest(
                     "Invalid SidecarService: SocketPath is not supported yet; sidecars reach applications by port"
                 )
             )
         sidecar = sidecar_definition(connect.raw("SidecarService"), service)
     if any(map(is_server_service, (service.service, service.service_id, sidecar.service.service if sidecar else ""))):
-        refuse(InvalidRequest(_RESERVED))
+        reject_or_warn(InvalidRequest(_RESERVED))
     meshed = service.proxy.destination_service_name if service.proxy else service.service
     if (sidecar or service.connect_native or service.kind == SIDECAR_KIND) and not is_certified_name(meshed):
-        refuse(InvalidRequest(_NO_CERTIFICATE.format(meshed)))
+        reject_or_warn(InvalidRequest(_NO_CERTIFICATE.format(meshed)))
     return ServiceDefinition(with_default_addresses(service), checks, sidecar, fields.text("Token"))
 
 
@@ -91,8 +91,8 @@ def check_definitions(config: AgentConfig) -> None:
     """Raise ConfigError for the first invalid service, check or config entry in the configuration."""
     services = [service.service.service_id for service in configured_services(config.services)]
     checks = configured_checks(config.checks)
-    _refuse_doubles("service", services, config.services)
-    _refuse_doubles("check", [check.check_id for check in checks], config.checks)
+    _reject_duplicates("service", services, config.services)
+    _reject_duplicates("check", [check.check_id for check in checks], config.checks)
     for check, raw in zip(checks, config.checks, strict=True):
         if check.service_id and fold(check.service_id) not in map(fold, services):
             close = difflib.get_close_matches(check.service_id, services, n=1)
@@ -101,7 +101,7 @@ def check_definitions(config: AgentConfig) -> None:
     configured_entries(config.bootstrap_entries)
 
 
-def _refuse_doubles(what: str, ids: Iterable[str], raw: Iterable[RawDefinition]) -> None:
+def _reject_duplicates(what: str, ids: Iterable[str], raw: Iterable[RawDefinition]) -> None:
     """Reject two configured services or checks with the same ID, since the later would replace the earlier.
 
     `ids` holds the ID of each definition in `raw`. `what` is "service" or "check", for the error message.
@@ -111,7 +111,7 @@ def _refuse_doubles(what: str, ids: Iterable[str], raw: Iterable[RawDefinition])
         earlier = seen.setdefault(fold(one), definition)
         if earlier is not definition:
             there = f"the {what} at {earlier.source}"
-            refuse(ConfigError(f"{definition.source}: {there} has the ID {one}, too; give each a unique id"))
+            reject_or_warn(ConfigError(f"{definition.source}: {there} has the ID {one}, too; give each a unique id"))
 
 
 def configured_entries(raw: Iterable[RawDefinition]) -> tuple[ConfigEntry, ...]:

@@ -203,7 +203,7 @@ class _Reader:
                 self._read_large_list(piece)
             else:
                 cause = error if isinstance(error, TooManyValues) else template_in_unparsed(piece.source) or error
-                self._refuse(piece, cause.line, cause.column, "", converter_advice(None, piece.source) or cause.problem)
+                self._reject(piece, cause.line, cause.column, "", converter_advice(None, piece.source) or cause.problem)
             return
         if value not in (None, {}):
             self._document(msgspec.structs.replace(piece, value=value))
@@ -218,7 +218,7 @@ class _Reader:
                 self._add_documents(1)
                 items.append((start, end))
         except MisplacedYaml as error:
-            self._refuse(piece, error.line, error.column, "", error.problem)
+            self._reject(piece, error.line, error.column, "", error.problem)
             return
         if not items or not _looks_like_list(source[: items[0][0].index] + source[items[-1][1].index :]):
             self._read_piece(piece, may_be_list=False)  # this reports the error
@@ -227,20 +227,20 @@ class _Reader:
             text, line = _text_between(source, start, end)
             self._read_piece(_Piece(piece.file, text, piece.line + line), may_be_list=False)
 
-    def _refuse(self, piece: _Piece, line: int, column: int, subject: str, text: str, path: str = "") -> None:
+    def _reject(self, piece: _Piece, line: int, column: int, subject: str, text: str, path: str = "") -> None:
         is_unread = len(piece.source) > DOCUMENT_CHARACTERS_MAX  # unparsed, so it might control access
         is_access = is_unread or controls_access(piece.value, piece.source, path)
         self.faults.append(Fault(piece.file, piece.line + max(line, 1), max(column, 1), subject, text, is_access))
 
-    def _refuse_at(self, piece: _Piece, keys: Keys, subject: str, text: str) -> None:
+    def _reject_at(self, piece: _Piece, keys: Keys, subject: str, text: str) -> None:
         line, column = _place(piece.source, keys)
-        self._refuse(piece, line, column, subject, f"{path_of(keys)}: {text}" if keys else text, path_of(keys))
+        self._reject(piece, line, column, subject, f"{path_of(keys)}: {text}" if keys else text, path_of(keys))
 
     def _document(self, piece: _Piece) -> None:
         value = piece.value
         if not isinstance(value, dict):
             hint = "; use `mesh config write` for HCL" if piece.file.endswith(".hcl") else ""
-            self._refuse_at(piece, (), "", f"a resource must be an object{hint}")
+            self._reject_at(piece, (), "", f"a resource must be an object{hint}")
         elif not has_tls_material(value) and (reason := skip_reason(value)):
             line, column = _place(piece.source, ("kind",))
             subject = f"{value['kind']} {_member(value.get('metadata'), 'name')}".strip()
@@ -249,9 +249,9 @@ class _Reader:
             self._list(piece, value.get("items") or [])
         elif advice := converter_advice(value, piece.source):
             line, column = _place(piece.source, ("kind",))
-            self._refuse(piece, line, column, _member(value, "kind"), advice)
+            self._reject(piece, line, column, _member(value, "kind"), advice)
         elif template := template_in_parsed(piece.source, controls_access=controls_access(value, piece.source, "")):
-            self._refuse(piece, template.line, template.column, "", template.problem)
+            self._reject(piece, template.line, template.column, "", template.problem)
         else:
             self._patterns.refill(_PATTERN_COST_PER_CHARACTER * len(piece.source))
             with limited_patterns(self._patterns):
@@ -259,7 +259,7 @@ class _Reader:
 
     def _list(self, piece: _Piece, items: object) -> None:
         if not isinstance(items, list):
-            self._refuse_at(piece, ("items",), "", "the value must be a list of resources")
+            self._reject_at(piece, ("items",), "", "the value must be a list of resources")
             return
         self._add_documents(len(items))
         for item, (source, line) in zip(items, _items(piece.source, items), strict=False):
@@ -272,7 +272,7 @@ class _Reader:
             self._consul_resource(piece, value)
         elif "apiVersion" not in value and "kind" not in value and MESH_SETTINGS.spec.fields.keys().isdisjoint(value):
             text = "the document has no kind, so it is neither a resource nor a config entry"
-            self._refuse_at(piece, (), "", f"{text}; to register a service, use `mesh services register`")
+            self._reject_at(piece, (), "", f"{text}; to register a service, use `mesh services register`")
         elif "apiVersion" not in value and "kind" not in value:
             self._resource(piece, MESH_SETTINGS, Document(MESH_CONFIG, "mesh", source=piece.source), value, ())
         else:
@@ -283,7 +283,7 @@ class _Reader:
             entry, notes = consul_crds.applied_entry(value, self._namespace)
         except ConfigError as error:
             subject = f"{value.get('kind')} {_member(value.get('metadata'), 'name')}".strip()
-            self._refuse(piece, *_place(piece.source, _keys_in(error.path, value, ())), subject, str(error))
+            self._reject(piece, *_place(piece.source, _keys_in(error.path, value, ())), subject, str(error))
             return
         source = with_namespace(piece.source, value, None, self._namespace) if self._namespace else ""
         self._config_entry(piece, entry, notes, source)
@@ -298,7 +298,7 @@ class _Reader:
                 entry = checked_config_entry(value)
         except (MeshError, MalformedJson) as error:
             line, column = _place(piece.source, keys_named(piece.value, str(error)))
-            self._refuse(piece, line, column, f"{kind} {name}".strip(), str(error))
+            self._reject(piece, line, column, f"{kind} {name}".strip(), str(error))
             return
         self._accept(piece, Accepted(entry, (*more_notes, *notes), source=source))
 
@@ -308,13 +308,13 @@ class _Reader:
         given = metadata if isinstance(metadata, dict) else {}
         name, namespace = given.get("name"), given.get("namespace") or self._namespace or DEFAULT_NAMESPACE
         if isinstance(kind, str):
-            self._refuse_at(piece, ("kind",) if "kind" in value else (), "", kind)
+            self._reject_at(piece, ("kind",) if "kind" in value else (), "", kind)
             return
         wanted, namespace = ("", DEFAULT_NAMESPACE) if kind.name in CLUSTER_SCOPED else (self._namespace, namespace)
         for what, text in (("name", name), ("namespace", namespace)):
             if not isinstance(text, str) or _NAME.fullmatch(text) is None:
                 keys: Keys = ("metadata", what) if what in given else ("metadata",) if metadata else ()
-                self._refuse_at(
+                self._reject_at(
                     piece,
                     keys,
                     kind.name,
@@ -324,7 +324,7 @@ class _Reader:
         document = Document(kind.name, str(name), str(namespace))
         if wanted not in ("", namespace):
             text = f"{namespace} does not match -n {self._namespace}; change one of them, or leave out -n"
-            self._refuse_at(piece, ("metadata", "namespace"), _subject(document), text)
+            self._reject_at(piece, ("metadata", "namespace"), _subject(document), text)
             return
         if has_tls_material(value):
             document = with_tls_material(value, document)
@@ -338,11 +338,11 @@ class _Reader:
             source = with_namespace(source, value, found[1] if found and is_own else None, self._namespace)
         document = msgspec.structs.replace(document, source=source)
         for field in sorted(value.keys() - set(_TOP)):
-            self._refuse_at(piece, (field,), _subject(document), f"unknown field; valid fields are {', '.join(_TOP)}")
+            self._reject_at(piece, (field,), _subject(document), f"unknown field; valid fields are {', '.join(_TOP)}")
         if kind.name == "AuthorizationPolicy" and not self._names_only:
             faults = list(manifest_faults(value))
             for fault in faults:
-                self._refuse_at(piece, fault.keys, _subject(document), fault.text)
+                self._reject_at(piece, fault.keys, _subject(document), fault.text)
             if faults:
                 return
             if is_dry_run(value):
@@ -358,7 +358,7 @@ class _Reader:
         """Return the resource with the annotations that take effect, and with notes about the others."""
         found = read_annotations(document.kind, annotations)
         for fault in found.faults:
-            self._refuse_at(piece, fault.keys, _subject(document), fault.text)
+            self._reject_at(piece, fault.keys, _subject(document), fault.text)
         return msgspec.structs.replace(
             document,
             annotations={name: str(value) for name, value in (found.value or {}).items()},
@@ -370,7 +370,7 @@ class _Reader:
         caveats = review(document)
         errors = [one for one in caveats if one.level == "error"]
         for error in errors:
-            self._refuse_at(piece, error.keys, _subject(document), error.text)
+            self._reject_at(piece, error.keys, _subject(document), error.text)
         notes = (*document.notes, *(str(one) for one in caveats if one.level == "note"))
         is_changed = any(one.level == "change" for one in caveats)
         return None if errors else msgspec.structs.replace(document, notes=notes, reviewed=is_changed)
@@ -383,11 +383,11 @@ class _Reader:
         try:
             charge_patterns_in(spec)
         except InvalidRequest as error:
-            self._refuse_at(piece, at, subject, str(error))
+            self._reject_at(piece, at, subject, str(error))
             return
         judged = judge(kind.spec, spec)
         for fault in judged.faults:
-            self._refuse_at(piece, (*at, *fault.keys), subject, fault.text)
+            self._reject_at(piece, (*at, *fault.keys), subject, fault.text)
         if judged.value is None:
             return
         notes = tuple(f"{path_of((*at, *note.keys))}: {note.text}" for note in judged.notes)
@@ -400,7 +400,7 @@ class _Reader:
             services = tuple(fold(one.name) for one in translate(document).services)
         except ConfigError as error:
             line, column = _place(piece.source, _keys_in(error.path, judged.value, at))
-            self._refuse(piece, line, column, subject, str(error), error.path)
+            self._reject(piece, line, column, subject, str(error), error.path)
             return
         require_few_added(self._added)  # raises, which aborts all documents
         if (reviewed := self._reviewed(piece, document)) is None:
@@ -413,7 +413,7 @@ class _Reader:
     def _accept(self, piece: _Piece, accepted: Accepted) -> None:
         key = accepted.entry.kind, accepted.entry.name.lower()
         if key in self.accepted:
-            self._refuse_at(piece, (), accepted.name, "defined twice; remove one of the definitions")
+            self._reject_at(piece, (), accepted.name, "defined twice; remove one of the definitions")
             return
         self.accepted[key] = msgspec.structs.replace(
             accepted, file=piece.file, line=piece.line + 1, source=accepted.source or piece.source

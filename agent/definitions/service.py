@@ -6,7 +6,7 @@ from typing import cast, get_args
 import msgspec
 
 from agent.config.checks import meta_problem
-from agent.definitions.fields import locality, ports, refuse_tenancy, require_none, tagged_addresses
+from agent.definitions.fields import locality, ports, reject_tenancy, require_none, tagged_addresses
 from agent.definitions.proxy import gateway_problems, proxy_definition, proxy_problems
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
@@ -38,7 +38,7 @@ class ServiceDefinition(msgspec.Struct, frozen=True):
 
 def read_service(fields: Fields) -> Service:
     """Parse the fields of a service or sidecar definition, without cross-field validation."""
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     name = fields.text("Name")
     weights = Fields(fields.raw("Weights"), ("Passing", "Warning"), where="Weights")
     port, several = ports(fields)

@@ -175,8 +175,8 @@ class GatewayInstance:
         closed = dict(delivery.taken)
         for proxy_id in configs:
             closed |= self._isolation.withheld(proxy_id)
-        refusals = filter(None, (delivery.refusal(proxy_id, config) for proxy_id, config in configs.items()))
-        rejected = [f"the workers rejected the gateway's new configuration: {refusal}" for refusal in refusals]
+        rejections = filter(None, (delivery.refusal(proxy_id, config) for proxy_id, config in configs.items()))
+        rejected = [f"the workers rejected the gateway's new configuration: {rejection}" for rejection in rejections]
         if configs and not delivery.accepted:
             status = self.check.report.status if self._supervisor.running and not self._supervisor.fresh else "critical"
             return Report(status, tuple(rejected) or ("the gateway's workers are not running; see the agent's log",))

@@ -60,7 +60,7 @@ START_WAIT_S = 30.0  # a gateway that does not serve yet opens its ports when it
 LOADING_BACKENDS = 100
 LOADING_PAUSE_S_MAX = 2.0
 INLINE_ENTRIES_MAX = 100  # a larger configuration is compiled in a thread, since that can take seconds
-REFUSAL_CHECK_S = 1.0  # nothing reports that the CA has denied a certificate
+DENIAL_CHECK_S = 1.0  # nothing reports that the CA has denied a certificate
 
 ResultT = TypeVar("ResultT")
 
@@ -168,9 +168,9 @@ class GatewaySource(Source):
         """Return the gateway's certificate, or the reason why it has none yet."""
         if (leaf := self._certificates.leaf(self._key)) is not None:
             return leaf
-        refusal = self._certificates.refusal(self._key)
-        reason = f"the gateway has no certificate: {refusal}" if refusal else ""
-        return Waiting(reason, trio.current_time() + REFUSAL_CHECK_S)
+        denial = self._certificates.refusal(self._key)
+        reason = f"the gateway has no certificate: {denial}" if denial else ""
+        return Waiting(reason, trio.current_time() + DENIAL_CHECK_S)
 
     def _own_facts(self, service: Service, leaf: Leaf, config: EffectiveConfig) -> SidecarFacts:
         """Return the inputs for rendering a gateway that authorizes its clients."""
@@ -225,7 +225,7 @@ class EdgeSource(GatewaySource):
             return leaf
         named_leaf = self._named_leaf(service.service)
         if needs_all and not self._certificates.is_complete:
-            return Waiting(until=trio.current_time() + REFUSAL_CHECK_S)
+            return Waiting(until=trio.current_time() + DENIAL_CHECK_S)
         entitlement = self._entitlement(registration)
         remotes = cluster.value(REMOTE_CLUSTERS, ())
         needs = await _computed(config, partial(self._renderer.needs, config, service, entitlement, remotes))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.ca.declarations import Declaration, LeafKey
 from agent.gateways.backends import scope_queries
-from agent.gateways.source import REFUSAL_CHECK_S, GatewayHost, GatewaySource, Registration, Waiting, Wanted
+from agent.gateways.source import DENIAL_CHECK_S, GatewayHost, GatewaySource, Registration, Waiting, Wanted
 from agent.sidecars.facts import ClusterFacts
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
@@ -65,7 +65,7 @@ class TerminatingSource(GatewaySource):
             return Waiting()
         if isinstance(leaf := self._own_leaf(), Waiting):
             return leaf
-        again = trio.current_time() + REFUSAL_CHECK_S
+        again = trio.current_time() + DENIAL_CHECK_S
         summary = self._cluster.answer(_CATALOG)
         links = links_of(service.service, config, () if summary is None else summary.value.services)
         warnings = [f"only the first {LINKS_MAX} linked services are served"] if len(links) > LINKS_MAX else []
@@ -121,9 +121,9 @@ class TerminatingSource(GatewaySource):
     def _render_link(self, user: str, own: SidecarFacts, *, is_known: bool) -> RenderedLink | None:
         """Return a service's chains, the previous ones while its rules are loading, or None if there are none yet."""
         link, former, certificates = self._links[user], self._rendered.get(user), self._certificates
-        if not certificates.is_own(user) and (refusal := certificates.refusal(user)) is not None:
+        if not certificates.is_own(user) and (denial := certificates.refusal(user)) is not None:
             self._rendered.pop(user, None)
-            return RenderedLink((), (f"linked service {link.service} is not served: it has no certificate: {refusal}",))
+            return RenderedLink((), (f"linked service {link.service} is not served: it has no certificate: {denial}",))
         leaf, loaded = certificates.leaf(user), self._host.credentials.of(own.service.service_id)
         is_loading = any(one is not None and one not in loaded for one in (link.ca, link.client))
         if leaf is None or not is_known or (is_loading and former is None):

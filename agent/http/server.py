@@ -50,7 +50,7 @@ EMERGENCIES_MAX = 16  # connections from this host beyond the limits
 EMERGENCY_HEADER_S = 2.0
 EMERGENCY_S = 30.0
 DESCRIPTORS_KEPT = 4096  # reserved for uses other than API clients
-REFUSAL_S = 1.0  # time for a client over its connection limit to read the 429
+REJECTION_S = 1.0  # time for a client over its connection limit to read the 429
 _TOO_MANY = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n"
     b"X-Mesh-Error-Code: too_many_connections\r\n\r\n"
@@ -209,7 +209,7 @@ class HttpServer:
             if is_full and not (self._emergencies_left and _is_from_this_host(listen, stream)):
                 text = "connection refused: the HTTP API is at its limit of %d connections; raise ulimit -n"
                 self._repeats.warning("full", text, self._open)
-                self._count_refused()
+                self._count_rejected()
                 stream.socket.close()
                 refill_spares()
                 continue
@@ -244,7 +244,7 @@ class HttpServer:
                 and not settings.is_emergency
                 and 0 < self._limits.connections_per_client < self._per_client[client]
             ):
-                await self._refuse(tcp, client, encrypted=tls is not None)
+                await self._reject(tcp, client, encrypted=tls is not None)
                 return
             await self._converse(tcp, tls, settings, client, over_loopback=over_loopback)
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, OSError) as error:
@@ -293,12 +293,12 @@ class HttpServer:
             self._connections.discard(connection)
             stream.close()
 
-    def _count_refused(self) -> None:
+    def _count_rejected(self) -> None:
         if self._metrics is not None:
             self._metrics.refused()
 
-    async def _refuse(self, tcp: trio.SocketStream, client: str, *, encrypted: bool) -> None:
-        self._count_refused()
+    async def _reject(self, tcp: trio.SocketStream, client: str, *, encrypted: bool) -> None:
+        self._count_rejected()
         open_here = self._per_client[client] - 1
         self._repeats.warning(
             "refused",
@@ -307,7 +307,7 @@ class HttpServer:
             open_here,
         )
         if not encrypted:
-            with trio.move_on_after(REFUSAL_S):
+            with trio.move_on_after(REJECTION_S):
                 await tcp.send_all(_TOO_MANY)
                 await tcp.send_eof()
                 while await tcp.receive_some(4096):

@@ -26,7 +26,7 @@ from mesh.acl.method_config import kubernetes_url, method_config
 from mesh.errors import AclDisabled, Code, ConfigError, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.jwt.keys import Key, key_of_pem, read_keys
 from mesh.jwt.rules import KeySource
-from mesh.jwt.tokens import TokenRefused, verify
+from mesh.jwt.tokens import InvalidJwt, verify
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclPolicy, AclRole, AclToken
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Rejected
 from mesh.state.store import Store
@@ -79,7 +79,7 @@ class Logins:
             )
         try:
             who = await (self._by_jwt if method.kind == "jwt" else self._by_kubernetes)(method, call.bearer)
-        except TokenRefused as error:
+        except InvalidJwt as error:
             raise PermissionDenied(
                 f"Permission denied: auth method {method.name} rejected the token: {error}"
             ) from None
@@ -136,7 +136,7 @@ class Logins:
         keys = await self._keys_of(config, older_s=REFETCH_S)
         try:
             token = verify(bearer.encode(), config.rule, _only(keys, config), now_s)
-        except TokenRefused as error:
+        except InvalidJwt as error:
             if error.code != Code.JWT_UNKNOWN_KEY or config.public_keys:
                 raise
             keys = await self._keys_of(config, older_s=UNKNOWN_KEY_AGAIN_S)
@@ -186,12 +186,12 @@ class Logins:
             request = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": bearer}}
             status = ask("/apis/authentication.k8s.io/v1/tokenreviews", request).table("status")
             if status.text("error") or not status.flag("authenticated"):
-                raise TokenRefused(status.text("error") or "Kubernetes did not authenticate it")
+                raise InvalidJwt(status.text("error") or "Kubernetes did not authenticate it")
             user = status.table("user")
             kind, _, rest = user.text("username").partition("serviceaccount:")
             namespace, _, name = rest.partition(":")
             if kind != "system:" or not namespace or not name or ":" in name:
-                raise TokenRefused(f"{user.text('username')} is not a service account")
+                raise InvalidJwt(f"{user.text('username')} is not a service account")
             path = f"/api/v1/namespaces/{quote(namespace, safe='')}/serviceaccounts/{quote(name, safe='')}"
             annotations = dict(ask(path).table("metadata").text_map("annotations"))
             return service_account(namespace, annotations.get(_SERVICE_NAME) or name, user.text("uid"))

@@ -23,7 +23,7 @@ _READING: ContextVar[_Reading | None] = ContextVar("_READING", default=None)
 def collected(*, lenient: bool) -> Iterator[list[str]]:
     """Yield a list that collects the warnings issued inside the `with` statement.
 
-    With `lenient`, `refuse` adds a warning instead of raising an error.
+    With `lenient`, `reject_or_warn` adds a warning instead of raising an error.
     """
     reading = _Reading(lenient, [])
     token = _READING.set(reading)
@@ -50,7 +50,7 @@ def notice(text: str) -> None:
 def about(where: object, *, lenient: bool | None = None) -> Iterator[None]:
     """Prefix the warnings issued inside the `with` statement with `where`, such as a file name and line.
 
-    If `lenient` is not None, it sets whether `refuse` warns (True) or raises (False) inside the statement.
+    If `lenient` is not None, it sets whether `reject_or_warn` warns (True) or raises (False) inside the statement.
     """
     with collected(lenient=is_lenient() if lenient is None else lenient) as texts:
         yield
@@ -58,7 +58,7 @@ def about(where: object, *, lenient: bool | None = None) -> Iterator[None]:
         notice(f"{where}: {text}")
 
 
-def refuse(error: Exception) -> None:
+def reject_or_warn(error: Exception) -> None:
     """Raise `error`, or in lenient mode record it as a warning. Use this for checks that earlier releases lacked."""
     if not is_lenient():
         raise error

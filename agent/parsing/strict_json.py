@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import TypeGuard
 
 from agent.parsing.json_faults import json_fault, located_fault
-from agent.parsing.notices import refuse
+from agent.parsing.notices import reject_or_warn
 from agent.parsing.saved_text import saved_text
 from mesh.errors import Code, CodedError, Position
 from mesh.model import duration
@@ -99,7 +99,7 @@ class UnknownField(MalformedJson):
         self.known = known
 
 
-def _refuse_constant(text: str) -> float:
+def _reject_constant(text: str) -> float:
     raise MalformedJson(f"invalid number {text}")
 
 
@@ -128,7 +128,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 _DECODER = json.JSONDecoder(
-    parse_constant=_refuse_constant, parse_int=_integer, parse_float=_float, object_pairs_hook=_object
+    parse_constant=_reject_constant, parse_int=_integer, parse_float=_float, object_pairs_hook=_object
 )
 
 
@@ -369,7 +369,7 @@ class Fields:
         if value is None:
             return 0.0
         if not bare and (problem := missing_unit(value)):
-            refuse(MalformedJson(f"{self._where}{name}: {problem}"))
+            reject_or_warn(MalformedJson(f"{self._where}{name}: {problem}"))
         try:
             return parse_duration_s(value)
         except MalformedJson as error:

@@ -13,7 +13,7 @@ from agent.net.reasons import reason_of
 from agent.net.spare_descriptors import KEPT_BY_RPC, is_out_of_descriptors, with_spares
 from agent.rpc.frames import (
     PREFACE_BYTES,
-    REFUSAL_BYTES_MAX,
+    REJECTION_BYTES_MAX,
     Purpose,
     close_quietly,
     parse_preface,
@@ -147,7 +147,7 @@ async def _receive_preface(stream: trio.abc.Stream, purpose: Purpose) -> None:
     peer_purpose = parse_preface(await receive_exactly(stream, PREFACE_BYTES))
     if peer_purpose is Purpose.REFUSED:
         size = int.from_bytes(await receive_exactly(stream, 4), "big")
-        text = await receive_exactly(stream, min(size, REFUSAL_BYTES_MAX))
+        text = await receive_exactly(stream, min(size, REJECTION_BYTES_MAX))
         raise Distrusted(f"the server rejected this agent: {text.decode(errors='replace')}")
     if peer_purpose is not purpose:
         raise ProtocolError(f"the server replied with connection type {peer_purpose.name} instead of {purpose.name}")

@@ -38,7 +38,7 @@ CALL_BYTES_MAX = 8 * 1024 * 1024
 RAFT_BYTES_MAX = 16 * 1024 * 1024
 RESPONSE_BYTES_MAX = WIRE_BYTES_MAX + 4096
 HELLO_BYTES_MAX = 1024
-REFUSAL_BYTES_MAX = 1024
+REJECTION_BYTES_MAX = 1024
 
 # Once a frame has started, it must finish within FRAME_DEADLINE_S plus its transfer time at FRAME_RATE_MIN.
 FRAME_DEADLINE_S = 10.0
@@ -165,9 +165,9 @@ def message_frame(message: ClientMessage | ServerMessage | Hello) -> bytes:
     return _LENGTH.pack(len(payload)) + payload
 
 
-def refusal(text: str) -> bytes:
+def encode_rejection(text: str) -> bytes:
     """Return the bytes that a server sends to reject a new connection, with `text` as the reason."""
-    return preface(Purpose.REFUSED) + frame(text.encode()[:REFUSAL_BYTES_MAX])
+    return preface(Purpose.REFUSED) + frame(text.encode()[:REJECTION_BYTES_MAX])
 
 
 class FrameDecoder:

@@ -34,11 +34,11 @@ from agent.rpc.frames import (
     Reply,
     UnfinishedBytes,
     close_quietly,
+    encode_rejection,
     message_frame,
     parse_preface,
     preface,
     receive_exactly,
-    refusal,
 )
 from agent.rpc.intake import HELLO_READ_BYTES, OPENING_AND_CLOSING, ConnectionLimits, HandshakePace, Overloaded, Room
 from agent.rpc.port_tls import TLS_RECORD, PortTls
@@ -175,7 +175,7 @@ class RpcServer:
                 # A spare counts as one of the last descriptors, which are reserved for other servers.
                 room, limit = self._limits.room_for(peer, sys.maxsize if is_spare else stream.socket.fileno())
                 if room is Room.NONE:
-                    self._note_refused(peer, limit)
+                    self._log_rejected(peer, limit)
                     stream.socket.close()
                     refill_spares()
                 else:
@@ -188,7 +188,7 @@ class RpcServer:
         try:
             await self._serve_stream(stream, peer, room, limit)
         except Overloaded:
-            self._note_refused(peer, "they are waiting for their TLS handshakes; the agent will try again")
+            self._log_rejected(peer, "they are waiting for their TLS handshakes; the agent will try again")
         except Exception as error:
             reasons = leaves_of(error)
             if any(isinstance(reason, ProtocolError | ssl.SSLError) for reason in reasons):
@@ -205,7 +205,7 @@ class RpcServer:
             refill_spares()
             await trio.lowlevel.checkpoint_if_cancelled()  # replaces an error that was grouped with the cancellation
 
-    def _note_refused(self, peer: str, limit: str) -> None:
+    def _log_rejected(self, peer: str, limit: str) -> None:
         self.counters["connections_refused"] += 1
         self._repeats.warning("refused", "refused a connection from %s: too many connections (%s)", peer, limit)
 
@@ -215,13 +215,13 @@ class RpcServer:
             stream, certificate = await self._secure(plain)
             purpose = parse_preface(await receive_exactly(stream, PREFACE_BYTES))
             if room is Room.RAFT and purpose is not Purpose.RAFT:
-                self._note_refused(peer, limit)
+                self._log_rejected(peer, limit)
                 return
             caller, reason = self._judge(certificate, purpose)
             if reason:
                 self.counters["connections_refused"] += 1
                 self._repeats.warning("distrusted", "refused a connection from %s: %s", peer, reason)
-                await stream.send_all(refusal(reason))
+                await stream.send_all(encode_rejection(reason))
                 return
             await stream.send_all(preface(purpose))
         if handshake.cancelled_caught:
@@ -448,8 +448,8 @@ class _ServerConnection:
             return
         if self.is_draining:
             # Unreachable tells the caller that nothing was done, so even a write can be retried on another server.
-            refusal = Unreachable("this server is stopping; ask another one")
-            await self._frames.write(message_frame(error_to_failure(request_id, refusal)))
+            rejection = Unreachable("this server is stopping; ask another one")
+            await self._frames.write(message_frame(error_to_failure(request_id, rejection)))
             return
         scope = trio.CancelScope()
         self._open_calls[request_id] = scope, call.body

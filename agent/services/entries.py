@@ -102,7 +102,7 @@ def check_tenant(entry: CheckEntry, service: Tenant | None) -> Tenant | None:
     return Tenant(service.service, (entry.definition,), entry.grant, is_check=True)
 
 
-def refuse_network_namespace(service: Service) -> None:
+def reject_network_namespace(service: Service) -> None:
     """Raise InvalidRequest for a sidecar in another network namespace. Workers need a broker to serve one."""
     if service.proxy is not None and service.proxy.network_namespace and registered_owner(service) == "worker":
         raise InvalidRequest(

@@ -22,7 +22,7 @@ from agent.services.entries import (
     check_tenant,
     cut_output,
     is_reserved,
-    refuse_network_namespace,
+    reject_network_namespace,
     service_tenant,
 )
 from agent.services.entries import Source as Source
@@ -208,7 +208,7 @@ class LocalState:
             return False
         return definition.tcp == join_address((self._loopback, owner.port))
 
-    def _refuse_scripts(self, checks: Iterable[CheckDefinition], source: Source) -> None:
+    def _reject_scripts(self, checks: Iterable[CheckDefinition], source: Source) -> None:
         if source not in self._script_sources and any(check.script_args for check in checks):
             raise Refused(SCRIPTS_DISABLED[source])
 
@@ -309,9 +309,9 @@ class LocalState:
         InvalidRequest, Refused (scripts are disabled), LimitExceeded or StorageFailed, and then changes nothing.
         """
         for part in filter(None, (definition, definition.sidecar)):
-            self._refuse_scripts(part.checks, source)
+            self._reject_scripts(part.checks, source)
             if not self._has_netns_broker:
-                refuse_network_namespace(part.service)
+                reject_network_namespace(part.service)
         if source == "config":
             await self._reclaim_check_ids(definition)
         async with self._lock:
@@ -358,7 +358,7 @@ class LocalState:
                     checks[check_key] = replace(remaining, row=_of_service(entry.row, part.service))
             kept = tuple(entry.definition for key, entry in checks.items() if key in earlier and entry.with_service)
             for check_key, check in rows.items():
-                self._refuse_foreign(check_key, part.service)
+                self._reject_foreign_check(check_key, part.service)
                 checks[check_key] = self._check_entry(check, part.service, source, with_service=True)
             stored = StoredService(
                 part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True, registrant=registrant
@@ -373,7 +373,7 @@ class LocalState:
     def _checks_with(self, service_key: str) -> dict[str, CheckEntry]:
         return {key: self._checks[key] for key in sorted(self._checks_by_service.get(service_key, ()))}
 
-    def _refuse_foreign(self, check_key: str, service: Service) -> None:
+    def _reject_foreign_check(self, check_key: str, service: Service) -> None:
         entry = self._checks.get(check_key)
         if entry is None or fold(entry.definition.service_id) == fold(service.service_id):
             return
@@ -432,7 +432,7 @@ class LocalState:
         Raises NotFound for an unknown service ID, Refused if scripts are disabled, PermissionDenied, InvalidRequest,
         LimitExceeded or StorageFailed.
         """
-        self._refuse_scripts((definition,), source)
+        self._reject_scripts((definition,), source)
         async with self._lock:
             service = self.service(definition.service_id) if definition.service_id else None
             if definition.service_id and service is None:

@@ -38,7 +38,7 @@ SECOND_SYNC_S = 5.0  # the second sync is early, because the first races with th
 SERVER_APPEARED_STAGGER_S = 3.0
 BATCH_SERVICES = 64  # services compared per batch: about 10 ms of work
 WRITES_MAX = 32  # concurrent writes, which the leader can commit together
-REFUSED_S = 2.0, 4.0  # range of the first retry delay after a permission error
+DENIED_RETRY_S = 2.0, 4.0  # range of the first retry delay after a permission error
 WRITTEN_S_MAX = 5.0  # longest wait for the catalog before a registration returns anyway
 WRITTEN_S_AWAY = 1.0  # the same limit while syncing is failing
 _SCALE_NODES = 128  # intervals are not scaled up to this cluster size
@@ -92,7 +92,7 @@ class Synchronizer:
         # until `run`, which assumes that the services present at start were already written.
         self._told: dict[str, Service] | None = None
         self._deferred_until: dict[str, float] = {}
-        self._refused: dict[str, _Refusal] = {}
+        self._denied: dict[str, _Denial] = {}
         self._changed = trio.Event()
         self._appeared = trio.Event()
         self._round_over = trio.Event()  # set when the current round of writes ends
@@ -170,7 +170,7 @@ class Synchronizer:
         self._changed.set()
 
     def _wake_at(self) -> float:
-        retries = (refusal.retry_at for refusal in self._refused.values())
+        retries = (denial.retry_at for denial in self._denied.values())
         return min((self._full_sync_at, *self._deferred_until.values(), *retries))
 
     def _failed(self, error: MeshError) -> None:
@@ -213,11 +213,11 @@ class Synchronizer:
                 del self._deferred_until[check_id]
             else:
                 self._news[fold(check.service_id)] = None
-        for key, refusal in list(self._refused.items()):
+        for key, denial in list(self._denied.items()):
             if self._state.service(key) is None:
-                del self._refused[key]
-            elif refusal.retry_at <= now:
-                refusal.retry_at = math.inf
+                del self._denied[key]
+            elif denial.retry_at <= now:
+                denial.retry_at = math.inf
                 self._news[key] = None
         while self._news or self._unread:
             await self._write_round(known)
@@ -345,11 +345,11 @@ class Synchronizer:
             result = await self._apply_in_known_format(command, service)
         except (PermissionDenied, TooNew, UnknownToken) as error:
             if service is not None and not isinstance(error, TooNew):
-                self._note_refusal(service, str(error))  # its checks were not written either
+                self._record_denial(service, str(error))  # its checks were not written either
                 return
             result = Rejected(0, str(error))
         if service is not None:
-            self._refused.pop(fold(service.service_id), None)
+            self._denied.pop(fold(service.service_id), None)
         if isinstance(result, Rejected):
             if isinstance(command, Register) and command.service is None and len(command.checks) > 1:
                 for check in command.checks:  # retry singly, so that one bad check does not block the rest
@@ -369,20 +369,20 @@ class Synchronizer:
         except (PermissionDenied, TooNew, UnknownToken) as error:
             _LOG.debug("mesh gateway %s is not authorized: %s", service.service_id, error)
             return False
-        self._refused.pop(fold(service.service_id), None)
+        self._denied.pop(fold(service.service_id), None)
         return not isinstance(result, Rejected)
 
-    def _note_refusal(self, service: Service, reason: str) -> None:
+    def _record_denial(self, service: Service, reason: str) -> None:
         """Log a denied registration and schedule a retry, since the permission may be granted later."""
         key = fold(service.service_id)
         if self._state.service(key) is None:
             return  # deregistered during the write, and its token went with it
-        former = self._refused.get(key)
+        former = self._denied.get(key)
         denials = former.denials + 1 if former is not None and former.reason == reason else 1
         if denials == 1:
             _LOG.error("service %s is not in the catalog: %s", service.service_id, reason)
-        retry_at = self._runtime.now() + denial_backoff_s(denials, rng=self._rng, first_s=REFUSED_S)
-        self._refused[key] = _Refusal(reason, retry_at, denials)
+        retry_at = self._runtime.now() + denial_backoff_s(denials, rng=self._rng, first_s=DENIED_RETRY_S)
+        self._denied[key] = _Denial(reason, retry_at, denials)
 
     async def _apply_in_known_format(self, command: Command, service: Service | None) -> CommandResult:
         """Send a catalog write, and leave out a sidecar's named ports while a server is too old to store them.
@@ -436,7 +436,7 @@ class Synchronizer:
 
 
 @dataclass
-class _Refusal:
+class _Denial:
     """A service registration that ACLs denied, with the time of the next retry."""
 
     reason: str

@@ -46,7 +46,7 @@ from mesh.traffic.graph import by_name
 from mesh.traffic.graph_change import EXPORTED, Key, check_change, check_effects
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.ports import PortLevelPolicy
-from mesh.traffic.rule_checks import refuse_if
+from mesh.traffic.rule_checks import reject_if
 from mesh.traffic.service_resources import service_label
 
 DESCRIPTION_MAX = 512  # maximum length of an intention's description
@@ -82,7 +82,7 @@ def _check_entry_served(key: Key, config: EffectiveConfig, datacenter: str) -> N
     _check_served(service, called, alone, config if kind in _ROUTING else alone, datacenter)
     logs = ProxyDefaults.of(config.entries[key] if kind == "proxy-defaults" else None).access_logs
     problem = log_format_problem(logs.text_format, logs.json_format)
-    refuse_if(problem, f"{logs.where}: {problem}")
+    reject_if(problem, f"{logs.where}: {problem}")
 
 
 def _check_resources_served(name: str, config: EffectiveConfig, datacenter: str) -> None:

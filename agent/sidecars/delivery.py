@@ -37,9 +37,9 @@ class Delivery:
         self._tracing = tracing
         self._is_current = False  # whether the current workers have the configurations in `accepted`
         self._changes = 0  # of the workers or the directory
-        self._refused: dict[str, SidecarConfig] = {}  # rejected configurations; not retried before `retry_at`
+        self._rejected: dict[str, SidecarConfig] = {}  # rejected configurations; not retried before `retry_at`
         # rejected configurations with the reason, for `refusal`
-        self._refusals: dict[str, tuple[SidecarConfig, str]] = {}
+        self._rejections: dict[str, tuple[SidecarConfig, str]] = {}
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
         self._pushing_since = float("inf")  # the start of the first push after the last one that the workers got
         self._directory: dict[str, str] = {}
@@ -54,12 +54,12 @@ class Delivery:
         """Record that a worker was replaced. What the previous worker accepted or rejected no longer applies."""
         self._is_current = False
         self._changes += 1
-        self._refused.clear()
+        self._rejected.clear()
 
     def refusal(self, proxy_id: str, config: SidecarConfig | None) -> str:
         """Return why a worker rejected this configuration of the sidecar, or "" if no worker did."""
-        refused, reason = self._refusals.get(proxy_id, (None, ""))
-        return reason if refused is not None and refused == config != self.accepted.get(proxy_id) else ""
+        rejected, reason = self._rejections.get(proxy_id, (None, ""))
+        return reason if rejected is not None and rejected == config != self.accepted.get(proxy_id) else ""
 
     def sync_state(self, wanted: Mapping[str, SidecarConfig | None]) -> SyncState:
         """Return whether the workers serve these configurations."""
@@ -71,13 +71,13 @@ class Delivery:
     def forget(self, proxy_ids: Iterable[str]) -> None:
         """Forget why these sidecars were rejected."""
         for proxy_id in proxy_ids:
-            self._refusals.pop(proxy_id, None)
+            self._rejections.pop(proxy_id, None)
 
     def retry_if_due(self) -> None:
         """Make the next `push` retry rejected configurations and occupied addresses, if `retry_at` has passed."""
         if trio.current_time() >= self.retry_at:
             self.retry_at = float("inf")
-            self._refused.clear()
+            self._rejected.clear()
             self._is_current = self._is_current and not self.taken
 
     def publish(self, wanted: Mapping[str, SidecarConfig]) -> None:
@@ -90,7 +90,7 @@ class Delivery:
         self.publish(wanted)
         if not wanted and not self.accepted and not self._data_plane.running:
             return  # do not start a worker when there are no sidecars
-        candidate = self._without_refused(wanted)
+        candidate = self._without_rejected(wanted)
         if self._is_current and candidate == self.accepted:
             self._pushing_since = float("inf")
             return
@@ -106,19 +106,19 @@ class Delivery:
             self._retry_later()
             return
         self._pushing_since = float("inf")
-        if self._refused or self.taken:
+        if self._rejected or self.taken:
             self._retry_later()
         else:
             self._backoff.reset()
 
-    def _without_refused(self, wanted: Mapping[str, SidecarConfig]) -> dict[str, SidecarConfig]:
+    def _without_rejected(self, wanted: Mapping[str, SidecarConfig]) -> dict[str, SidecarConfig]:
         """Replace each rejected configuration with the one that is served, or omit it if none is served.
 
         A rejected configuration is thus retried only after a backoff, not with every change to another sidecar.
         """
         forms = dict(wanted)
-        for proxy_id in self._refused.keys() & wanted.keys():
-            if self._refused[proxy_id] == wanted[proxy_id]:
+        for proxy_id in self._rejected.keys() & wanted.keys():
+            if self._rejected[proxy_id] == wanted[proxy_id]:
                 served = self.accepted.get(proxy_id)
                 if served is None:
                     del forms[proxy_id]
@@ -164,10 +164,10 @@ class Delivery:
             try:
                 await self._configure({**current, proxy_id: config})
                 current[proxy_id] = config
-                self._refused.pop(proxy_id, None)
+                self._rejected.pop(proxy_id, None)
             except Refused as error:
-                self._refused[proxy_id] = config
-                self._refusals[proxy_id] = config, str(error)
+                self._rejected[proxy_id] = config
+                self._rejections[proxy_id] = config, str(error)
                 _LOG.error("sidecar %s: the worker rejected its configuration: %s", proxy_id, error)
                 kept = with_rules(current[proxy_id], config) if proxy_id in current else None
                 if kept is not None and kept != current[proxy_id]:

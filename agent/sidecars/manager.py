@@ -233,10 +233,10 @@ class SidecarManager:
         yield from rendered.warnings
         yield from () if self._credentials is None else self._credentials.problems(proxy_id)
         yield from filter(None, map(self._key_sets.problem, rendered.key_sources))
-        refusal = self._delivery.refusal(proxy_id, rendered.config)
-        if refusal:
+        rejection = self._delivery.refusal(proxy_id, rendered.config)
+        if rejection:
             former = "" if accepted is None else " and keeps the previous one"
-            yield f"a worker rejected the sidecar's configuration{former}: {refusal}"
+            yield f"a worker rejected the sidecar's configuration{former}: {rejection}"
         elif accepted is None:
             no_leaf = self._certificates.refusal(proxy_id)
             yield f"the sidecar has no certificate: {no_leaf}" if no_leaf else "the sidecar is not running yet"

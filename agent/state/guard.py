@@ -146,8 +146,8 @@ class Guard:
         if rights is ALL_RIGHTS:
             return None
         if isinstance(command, Transaction):
-            refused = commands.refused_operations(self._store, rights, command.operations)
-            return failed_transaction(refused) if refused else None
+            denied = commands.denied_operations(self._store, rights, command.operations)
+            return failed_transaction(denied) if denied else None
         if isinstance(command, EntriesApply):
             command = without_resources(self._store.config.rows, rights, command)
         commands.require_write(self._store, rights, command)

@@ -41,13 +41,13 @@ async def roll_out(
     neither does a second one. If a later worker dies, its replacement gets the configuration.
     """
     rest = await _convince_one(config, workers, sockets, accepted)
-    refusals: list[Refused] = []
+    rejections: list[Refused] = []
 
     async def convince_other(place: Place, worker: Worker) -> None:
         try:
             await convince(place, worker, config, sockets)
         except Refused as error:
-            refusals.append(error)
+            rejections.append(error)
         except Unreachable as error:
             _LOG.warning("cannot configure a proxy worker: %s; its replacement will get the configuration", error)
         else:
@@ -56,8 +56,8 @@ async def roll_out(
     async with trio.open_nursery() as nursery:
         for place, worker in rest:
             nursery.start_soon(convince_other, place, worker)
-    if refusals:
-        raise refusals[0]
+    if rejections:
+        raise rejections[0]
 
 
 async def _convince_one(

@@ -272,9 +272,9 @@ def seen_of_transaction(rights: Rights, answer: TransactionAnswer) -> Transactio
 
 
 def _transaction(store: Store, rights: Rights, query: ReadTransaction, result: TransactionAnswer) -> object:
-    refused = commands.refused_operations(store, rights, query.operations)
-    if refused:
-        return TransactionAnswer((), refused)
+    denied = commands.denied_operations(store, rights, query.operations)
+    if denied:
+        return TransactionAnswer((), denied)
     if result.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
         result = queries.run(store, ReadTransaction(operations)).value
     return seen_of_transaction(rights, result)

@@ -92,19 +92,19 @@ def writer_of(command: object) -> Literal["leader", "server", "caller"]:
     return "leader" if rule is _leader else "server" if rule is _server else "caller"
 
 
-def refused_operations(store: Store, rights: Rights, operations: tuple[Operation, ...]) -> tuple[OperationError, ...]:
+def denied_operations(store: Store, rights: Rights, operations: tuple[Operation, ...]) -> tuple[OperationError, ...]:
     """Return an error for each operation of a transaction that the caller is not authorized to run.
 
     If every operation is authorized, return a "doesn't exist" error for each `get` of a node, service or check that is
     missing or that the caller may not read. An empty result means that the transaction may run.
     """
-    refused = []
+    denied = []
     for position, operation in enumerate(operations):
         try:
             _require_operation(store, rights, operation)
         except PermissionDenied as error:
-            refused.append(OperationError(position, str(error)))
-    return tuple(refused or unseen_rows(store, rights, operations))
+            denied.append(OperationError(position, str(error)))
+    return tuple(denied or unseen_rows(store, rights, operations))
 
 
 # -- the catalog
@@ -361,8 +361,8 @@ def _leader(store: Store, rights: Rights, command: object) -> None:
 
 
 def _transaction(store: Store, rights: Rights, command: Transaction) -> None:
-    for refused in refused_operations(store, rights, command.operations):
-        raise PermissionDenied(refused.reason)
+    for denied in denied_operations(store, rights, command.operations):
+        raise PermissionDenied(denied.reason)
 
 
 def _require_operation(store: Store, rights: Rights, operation: Operation) -> None:

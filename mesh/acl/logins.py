@@ -12,7 +12,7 @@ from mesh.acl.method_config import method_config
 from mesh.acl.names import is_identity_name
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.jwt.rules import TokenRule
-from mesh.jwt.tokens import TokenRefused
+from mesh.jwt.tokens import InvalidJwt
 from mesh.model.acl import (
     AclAuthMethod,
     AclBindingRule,
@@ -98,26 +98,26 @@ def _leeway(config: Table, name: str, usual_s: float) -> float:
 
 
 def check_times(method: JwtMethod, claims: Mapping[str, object], now_s: float) -> None:
-    """Raise TokenRefused if the JWT is expired or not yet valid.
+    """Raise InvalidJwt if the JWT is expired or not yet valid.
 
     The JWT must have at least one of the claims `iat`, `nbf` and `exp`. A missing start or end of its validity is
     computed from the other claims and the auth method's NotBeforeLeeway or ExpirationLeeway.
     """
     times = {name: float(value) for name in ("iat", "nbf", "exp") if isinstance(value := claims.get(name), int | float)}
     if not times:
-        raise TokenRefused("the JWT must have at least one of the claims iat, nbf and exp")
+        raise InvalidJwt("the JWT must have at least one of the claims iat, nbf and exp")
     skew_s = method.rule.skew_s
     begins_s = times.get("nbf", times.get("iat", times.get("exp", 0.0) - method.not_before_leeway_s))
     ends_s = times.get("exp", max(times.get("iat", 0.0), times.get("nbf", 0.0)) + method.expiration_leeway_s)
     if now_s < begins_s - skew_s:
         unsaid = "" if len(times) > 1 or "exp" not in times else ": without iat or nbf, NotBeforeLeeway applies"
-        raise TokenRefused(f"Jwt not yet valid{unsaid}")
+        raise InvalidJwt(f"Jwt not yet valid{unsaid}")
     if now_s > ends_s + skew_s:
-        raise TokenRefused("Jwt is expired")
+        raise InvalidJwt("Jwt is expired")
 
 
 def check_audience(method: JwtMethod, claims: Mapping[str, object]) -> None:
-    """Raise TokenRefused unless the JWT's `aud` claim exactly matches one of BoundAudiences (RFC 7519, 4.1.3).
+    """Raise InvalidJwt unless the JWT's `aud` claim exactly matches one of BoundAudiences (RFC 7519, 4.1.3).
 
     If the auth method has no BoundAudiences, the JWT must have no audience. Sidecars are less strict: like Envoy, they
     ignore the URL scheme and a trailing slash in an audience.
@@ -125,15 +125,15 @@ def check_audience(method: JwtMethod, claims: Mapping[str, object]) -> None:
     given, audiences = claims.get("aud"), method.rule.audiences
     if not audiences:
         if given:
-            raise TokenRefused("the JWT has an audience, but BoundAudiences names none; add it to the auth method")
+            raise InvalidJwt("the JWT has an audience, but BoundAudiences names none; add it to the auth method")
     elif not any(one in audiences for one in (given if isinstance(given, list) else [given])):
-        raise TokenRefused("no audience of the JWT equals one of BoundAudiences")
+        raise InvalidJwt("no audience of the JWT equals one of BoundAudiences")
 
 
 def jwt_identity(method: JwtMethod, claims: dict[str, object]) -> Identity:
     """Return the login identity made of the JWT claims that ClaimMappings and ListClaimMappings select.
 
-    Raise TokenRefused if one of those claims has the wrong type.
+    Raise InvalidJwt if one of those claims has the wrong type.
     """
     values: dict[str, str] = {}
     lists: dict[str, tuple[str, ...]] = {}
@@ -155,7 +155,7 @@ def _as_string(value: object, what: str) -> str:
     if isinstance(value, str):
         return value
     if not isinstance(value, int | float):
-        raise TokenRefused(f"{what} is not a string, number or boolean")
+        raise InvalidJwt(f"{what} is not a string, number or boolean")
     return json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 

@@ -91,8 +91,8 @@ def _visible(store: Store, rights: Rights, query: ReadQuery[object], value: obje
 def _transaction(
     store: Store, rights: Rights, query: ReadTransaction, result: TransactionAnswer
 ) -> Sliced[TransactionAnswer]:
-    if refused := commands.refused_operations(store, rights, query.operations):
-        return TransactionAnswer((), refused)
+    if denied := commands.denied_operations(store, rights, query.operations):
+        return TransactionAnswer((), denied)
     if result.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
         result = (yield from queries.run_in_steps(store, ReadTransaction(operations))).value
     kept: list[ResultRow] = []

@@ -366,10 +366,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.cluster.cluster_pinning": {"Allegiance": "agent.cluster.cluster_pinning:ClusterPinning"},
     "agent.cluster.trust": {"AskedTrust": "agent.cluster.trust:RemoteTrust"},
     "agent.config.keys": {"FLAGS": "agent.config.flags:FLAGS", "Flag": "agent.config.flags:Flag"},
+    "agent.config.unsupported": {"refusal": "agent.config.unsupported:unsupported_message"},
     "agent.dataplane.downstream.authorizer": {
         "Gate": "agent.dataplane.downstream.authorizer:Authorizer",
-        "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REFUSALS_LOGGED_MAX",
+        "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REJECTIONS_LOGGED_MAX",
         "with_origin": "mesh.filters.access:with_origin",
+    },
+    "agent.dataplane.downstream.downstream_tls": {
+        "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REJECTIONS_LOGGED_MAX"
     },
     "agent.dataplane.downstream.http_accepted": {
         "HEAD_TIMEOUT_S": "agent.dataplane.downstream.http1_session:HEAD_TIMEOUT_S",
@@ -424,7 +428,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "PERMISSION": "agent.definitions.released:PERMISSION",
         "ROUTE": "agent.definitions.released:ROUTE",
     },
+    "agent.definitions.fields": {
+        "refuse_tenancy": "agent.definitions.fields:reject_tenancy",
+        "refuse_unsupported": "agent.definitions.fields:reject_unsupported",
+    },
     "agent.definitions.registration": {"configured_watches": "agent.watches.definition:configured_watches"},
+    "agent.gateways.source": {"REFUSAL_CHECK_S": "agent.gateways.source:DENIAL_CHECK_S"},
     "agent.host": {
         "Host": "agent.host.host:Host",
         "RESTART_PAUSE_S": "agent.host.host:RESTART_PAUSE_S",
@@ -436,6 +445,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.http.answer_heads": {"AnswerHeads": "agent.http.answer_heads:ResponseHeadEncoder"},
     "agent.http.plain_stream": {},
     "agent.http.request": {"Answer": "agent.http.request:ResponseSpec"},
+    "agent.http.server": {"REFUSAL_S": "agent.http.server:REJECTION_S"},
     "agent.jwks.fetch": {"ask_address": "agent.jwks.fetch:request_url"},
     "agent.leader.logins": {"ASKED_AGAIN_S": "agent.leader.logins:REFETCH_S"},
     "agent.leader.token_copies": {"ANSWER_S": "agent.leader.token_copies:RESPONSE_S"},
@@ -456,6 +466,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.migrate.cluster": {"ApiError": "agent.http.api_client:ApiError"},
     "agent.migrate.source": {"CONNECT_DISABLED": "agent.parsing.error_texts:CONNECT_DISABLED"},
+    "agent.parsing.notices": {"refuse": "agent.parsing.notices:reject_or_warn"},
     "agent.rpc.calls": {
         "BootstrapAnswer": "agent.rpc.calls:BootstrapResponse",
         "EdgesAsked": "agent.rpc.calls:EdgesRequest",
@@ -467,9 +478,17 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "decode_answer": "agent.rpc.calls:decode_read_response",
         "encode_answer": "agent.rpc.calls:encode_read_response",
     },
-    "agent.rpc.frames": {"ANSWER_BYTES_MAX": "agent.rpc.frames:RESPONSE_BYTES_MAX"},
+    "agent.rpc.frames": {
+        "ANSWER_BYTES_MAX": "agent.rpc.frames:RESPONSE_BYTES_MAX",
+        "REFUSAL_BYTES_MAX": "agent.rpc.frames:REJECTION_BYTES_MAX",
+        "refusal": "agent.rpc.frames:encode_rejection",
+    },
     "agent.rpc.server": {"ANSWERS_BUFFERED_BYTES_MAX": "agent.rpc.server:RESPONSES_BUFFERED_BYTES_MAX"},
-    "agent.services.synchronizer": {"RowT": "mesh.state.snapshot:RowT"},
+    "agent.services.entries": {"refuse_network_namespace": "agent.services.entries:reject_network_namespace"},
+    "agent.services.synchronizer": {
+        "REFUSED_S": "agent.services.synchronizer:DENIED_RETRY_S",
+        "RowT": "mesh.state.snapshot:RowT",
+    },
     "agent.sidecars.chains": {
         "EntryKey": "mesh.traffic.effective:EntryKey",
         "RecordedEntries": "mesh.effective.recording:RecordedMapping",
@@ -498,6 +517,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Watches": "agent.state.watches:Watches",
     },
     "agent.workers.supervisor": {"REPLACED_IDLE_S": "agent.workers.drainer:REPLACED_IDLE_S"},
+    "mesh.acl.commands": {"refused_operations": "mesh.acl.commands:denied_operations"},
     "mesh.compat.json_fields": {
         "INTEGER_MAX": "mesh.traffic.fields:INTEGER_MAX",
         "camel_cased": "mesh.effective.upstream:camel_cased",
@@ -534,6 +554,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.gossip.internal_queries": {"KeyAnswer": "mesh.gossip.internal_queries:KeyResponse"},
     "mesh.gossip.queries": {"ANSWER_BYTES_MAX": "mesh.gossip.queries:RESPONSE_BYTES_MAX"},
     "mesh.gossip.query_messages": {"Answer": "mesh.gossip.query_messages:QueryResponse"},
+    "mesh.http.receiver": {"Refusal": "mesh.http.receiver:InvalidMessage"},
+    "mesh.jwt.callers": {"REFUSED_S": "mesh.jwt.callers:REJECTED_CACHE_S"},
+    "mesh.jwt.tokens": {"TokenRefused": "mesh.jwt.tokens:InvalidJwt"},
     "mesh.model.claims": {"asked_claims": "mesh.model.claims:required_claims"},
     "mesh.model.query": {
         "Answer": "mesh.model.query:IndexedResult",
@@ -550,6 +573,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "mesh.model.wan_addresses": {"AnswerT": "mesh.model.wan_addresses:ResultT"},
     "mesh.prepared_queries": {"Asker": "mesh.prepared_queries:QueryOrigin"},
+    "mesh.proxy.access_log.connection": {"refused_input": "mesh.proxy.access_log.connection:rejected_input_entry"},
     "mesh.proxy.grpc_call": {
         "awaited_s": "mesh.proxy.http_exchange:awaited_s",
         "plan_of_call": "mesh.proxy.http_exchange:plan_of_call",
@@ -616,6 +640,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.resources.overlay": {"Overlay": "mesh.compat.overlay:Overlay"},
     "mesh.resources.rollout": {"Answers": "mesh.resources.rollout:ResponseCounts"},
     "mesh.resources.scattered": {"scattered_entries": "mesh.compat.overlay:scattered_entries"},
+    "mesh.resources.schema": {"Refused": "mesh.resources.schema:Unsupported"},
     "mesh.resources.token_providers": {"asks_for_users": "mesh.resources.token_providers:tests_jwt_claims"},
     "mesh.resources.translate": {
         "Meaning": "mesh.compat.overlay:Meaning",
@@ -655,7 +680,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "passive_health_check": "mesh.compat.entry_tables:passive_health_check",
         "rate_limit": "mesh.compat.entry_tables:rate_limit",
     },
-    "mesh.traffic.rule_checks": {"check_tls": "mesh.compat.entry_tables:check_tls"},
+    "mesh.traffic.rule_checks": {
+        "check_tls": "mesh.compat.entry_tables:check_tls",
+        "refuse_if": "mesh.traffic.rule_checks:reject_if",
+        "refuse_some": "mesh.traffic.rule_checks:reject_problems",
+    },
     "mesh.traffic.service_ports": {
         "at_port": "mesh.compat.service_ports:at_port",
         "named_ports": "mesh.compat.service_ports:named_ports",

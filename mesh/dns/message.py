@@ -101,7 +101,7 @@ def decode_query(data: bytes) -> Query:
     if flags & _QR:
         raise ProtocolError("received a DNS response instead of a query")  # responding could start an endless loop
     if flags & 0x7800:
-        raise Malformed("the DNS opcode is not supported; only QUERY is", _refusal(message_id, flags, NOTIMP))
+        raise Malformed("the DNS opcode is not supported; only QUERY is", _error_response(message_id, flags, NOTIMP))
     try:
         if questions != 1 or answers or authorities or additional > 8:
             raise ProtocolError(f"a DNS query has {questions} questions (expected 1) or has unexpected records")
@@ -111,11 +111,11 @@ def decode_query(data: bytes) -> Query:
         question = data[_HEADER.size : end]
         edns = _edns(data, end, additional) if additional else None
     except (ProtocolError, struct.error) as error:
-        raise Malformed(str(error), _refusal(message_id, flags, FORMERR)) from error
+        raise Malformed(str(error), _error_response(message_id, flags, FORMERR)) from error
     if edns is not None and edns.version:
         raise Malformed(f"unsupported EDNS version {edns.version}", _bad_version(message_id, flags, question, edns))
     if group not in (CLASS_IN, CLASS_ANY):
-        raise Malformed(f"DNS class {group} is not supported; only IN is", _refusal(message_id, flags, REFUSED))
+        raise Malformed(f"DNS class {group} is not supported; only IN is", _error_response(message_id, flags, REFUSED))
     return Query(message_id, flags, question, tuple([label.lower() for label in labels]), kind, edns)
 
 
@@ -211,7 +211,7 @@ def _question_end(data: bytes) -> int:
     return _name(data, _HEADER.size)[1] + _TYPE_CLASS.size
 
 
-def _refusal(message_id: int, flags: int, status: int) -> bytes:
+def _error_response(message_id: int, flags: int, status: int) -> bytes:
     return _HEADER.pack(message_id, _QR | (flags & (0x7800 | _RD)) | status, 0, 0, 0, 0)
 
 

@@ -210,10 +210,10 @@ class GossipNode:
         try:
             datagram = self._codec.open(data)
         except WireError as error:
-            self._refuse(error, source[0])
+            self._reject(error, source[0])
             return
         for problem in datagram.problems:
-            self._refuse(problem, source[0])
+            self._reject(problem, source[0])
         asked = False
         for message in datagram.messages:
             if isinstance(message, Ping | IndirectPing):
@@ -257,7 +257,7 @@ class GossipNode:
                 self._receive_user(message.payload, source_host, now)
                 return None
             case Ack() | StreamError():
-                self._refuse(WireError("type", "the stream starts with a response instead of a request"), source_host)
+                self._reject(WireError("type", "the stream starts with a response instead of a request"), source_host)
                 return None
 
     def refusal(self, text: str) -> bytes:
@@ -299,7 +299,7 @@ class GossipNode:
 
     def refuse(self, error: WireError, source_host: str) -> None:
         """Count a malformed TCP message from `source_host`, and queue a log message about it."""
-        self._refuse(error, source_host)
+        self._reject(error, source_host)
 
     # Agent interface.
 
@@ -437,7 +437,7 @@ class GossipNode:
         try:
             coordinate = decode_coordinate(payload) if payload else None
         except WireError as error:
-            self._refuse(error, record.host)
+            self._reject(error, record.host)
             return
         if coordinate is not None:
             self.coordinates.learn(record.name, coordinate, round_trip_s)
@@ -477,17 +477,17 @@ class GossipNode:
         try:
             self._traffic.receive(payload, now)
         except WireError as error:
-            self._refuse(error, source_host)
+            self._reject(error, source_host)
 
     def _merge(self, message: PushPull, source_host: str, now: float, *, ignore_history: bool = False) -> None:
         for problem in message.problems:
-            self._refuse(problem, source_host)
+            self._reject(problem, source_host)
         self._membership.merge(message.nodes, now)
         if message.user_state:
             try:
                 self._traffic.merge(message.user_state, now, ignore_history=ignore_history)
             except WireError as error:
-                self._refuse(error, source_host)
+                self._reject(error, source_host)
 
     def _push_pull_response(self, message: PushPull) -> bytes:
         digest = self._membership.digest() if message.digest else b""
@@ -515,7 +515,7 @@ class GossipNode:
         keyring = None if self._config.sends_plain else self._keyring
         return encode_stream(message, keyring=keyring, label=self._config.label)
 
-    def _refuse(self, error: WireError, source_host: str) -> None:
+    def _reject(self, error: WireError, source_host: str) -> None:
         self.note(error.reason, f"dropped a gossip message from {source_host}: {error}")
 
     def _emit(self, output: Output) -> None:

@@ -16,8 +16,8 @@ from mesh.http.receiver import (
     HEAD_BYTES_MAX,
     HEAD_END,
     HEADERS_MAX,
+    InvalidMessage,
     Receiver,
-    Refusal,
     read_content_length,
     too_large,
     without_nominated,
@@ -49,7 +49,7 @@ FOLDED: Final = frozenset().union(
 )
 _SPECIAL: Final = HOP_BY_HOP | {b"host", b"expect"} | FOLDED
 
-_REFUSED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
+_REJECTED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
 
 
 _NO_PARSER: Final = httptools.HttpRequestParser(object())
@@ -149,7 +149,7 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
         upgrade = self._feed_parser(head)
         read = self._head
         if read is None:
-            raise Refusal(400, "the end of the request headers is ambiguous")  # should be unreachable
+            raise InvalidMessage(400, "the end of the request headers is ambiguous")  # should be unreachable
         self._head = None
         self._raw = []
         self._target = b""
@@ -188,13 +188,14 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
             position += 1
             self._blank += 1
         if position < len(data) and (self._blank % 2 or data[position] <= 0x20):
-            raise Refusal(400, "the request must begin with a method, after at most two empty lines")
+            raise InvalidMessage(400, "the request must begin with a method, after at most two empty lines")
         return position
 
     def _judge_line(self, data: bytes) -> None:
         """Validate a request line that arrives in several reads or did not match the expected syntax.
 
-        `data` is the next part of the line. Raise Refusal, which carries the error status, if the line is invalid.
+        `data` is the next part of the line. Raise InvalidMessage, which carries the error status, if the line is
+        invalid.
         """
         begun = len(self._line)
         line = self._line + data
@@ -202,7 +203,7 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
         if not end:
             self._line = line
             if len(line) > LINE_BYTES_MAX:
-                raise Refusal(414, "the request line is too long")
+                raise InvalidMessage(414, "the request line is too long")
             return
         self._line = b""
         match = _REQUEST_LINE.match(line)
@@ -210,11 +211,13 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
             self._http_minor = line[match.end() - 3] - 0x30
             return
         if line.startswith(b"PRI * HTTP/2"):
-            raise Refusal(505, "this listener accepts only HTTP/1.1; a gRPC service needs protocol grpc")
+            raise InvalidMessage(505, "this listener accepts only HTTP/1.1; a gRPC service needs protocol grpc")
         self._feed_parser(line[begun:end])  # llhttp may report a more specific error
         if _OTHER_VERSION.fullmatch(line, 0, end) is not None:
-            raise Refusal(505, "the HTTP version is not supported")
-        raise Refusal(400, "the request line must be a method, a target and a version, separated by single spaces")
+            raise InvalidMessage(505, "the HTTP version is not supported")
+        raise InvalidMessage(
+            400, "the request line must be a method, a target and a version, separated by single spaces"
+        )
 
     def _begin_message(self, head: RequestHead) -> None:
         """Add the head of a request with a body or an upgrade to the events, and prepare to read what follows."""
@@ -240,7 +243,7 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
         """Collect a piece of the request target (llhttp callback)."""
         self._target += url
         if len(self._target) > TARGET_BYTES_MAX:
-            raise Refusal(414, f"the request target is longer than {TARGET_BYTES_MAX} bytes")
+            raise InvalidMessage(414, f"the request target is longer than {TARGET_BYTES_MAX} bytes")
 
     def on_headers_complete(self) -> None:
         """Build the request head (llhttp callback)."""
@@ -248,8 +251,8 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
 
     def _read_head(self) -> RequestHead:
         method = self._parser.get_method()
-        if method in _REFUSED_METHODS:
-            raise Refusal(405, f"the method {method.decode()} is not allowed")
+        if method in _REJECTED_METHODS:
+            raise InvalidMessage(405, f"the method {method.decode()} is not allowed")
         http_minor = self._http_minor
         plain, special = self._split_headers(_SPECIAL)
         authority: bytes | None = None
@@ -261,7 +264,7 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
             value = raw_value.rstrip(b" \t")
             if name == b"host":
                 if authority is not None:
-                    raise Refusal(400, "more than one Host header")
+                    raise InvalidMessage(400, "more than one Host header")
                 authority = value
             elif name == b"content-length":
                 content_length = read_content_length(value)
@@ -274,16 +277,16 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
                 upgrade = value.lower()
             elif name == b"expect":
                 if value.lower() != b"100-continue":
-                    raise Refusal(417, "the only supported Expect value is 100-continue")
+                    raise InvalidMessage(417, "the only supported Expect value is 100-continue")
                 expects_continue = http_minor == 1
             elif name == b"te":
                 te_trailers = b"trailers" in tokens(value)
             elif b"_" in name:
-                raise Refusal(400, f"a header named {name.decode()} is not accepted")
+                raise InvalidMessage(400, f"a header named {name.decode()} is not accepted")
         if upgrade and (upgrade != b"websocket" or b"upgrade" not in connection or not http_minor):
             upgrade = b""
         if upgrade and (method != b"GET" or chunked or content_length):
-            raise Refusal(400, "a WebSocket upgrade is a GET with no body")
+            raise InvalidMessage(400, "a WebSocket upgrade is a GET with no body")
         path, query, authority = self._read_target(method, authority, http_minor)
         if method == b"OPTIONS":
             plain = _count_hop(plain)
@@ -300,9 +303,9 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
 
     def _check_transfer_encoding(self, value: bytes, http_minor: int) -> None:
         if not http_minor:
-            raise Refusal(400, "Transfer-Encoding in an HTTP/1.0 request")
+            raise InvalidMessage(400, "Transfer-Encoding in an HTTP/1.0 request")
         if value.lower() != b"chunked":
-            raise Refusal(501, "the only supported Transfer-Encoding is chunked")
+            raise InvalidMessage(501, "the only supported Transfer-Encoding is chunked")
 
     def _read_target(
         self, method: bytes, authority: bytes | None, http_minor: int
@@ -310,35 +313,35 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
         target = self._target
         if authority is None:
             if http_minor:
-                raise Refusal(400, "there is no Host header")
+                raise InvalidMessage(400, "there is no Host header")
             authority = self.default_authority
         elif not is_authority(authority):
-            raise Refusal(400, "the Host header is not a host with an optional port")
+            raise InvalidMessage(400, "the Host header is not a host with an optional port")
         if target.find(b"#") >= 0:
-            raise Refusal(400, "the request target has a fragment")
+            raise InvalidMessage(400, "the request target has a fragment")
         if target[:1] != b"/":
             if target == b"*":
                 if method != b"OPTIONS":
-                    raise Refusal(400, "the request target * is allowed only with OPTIONS")
+                    raise InvalidMessage(400, "the request target * is allowed only with OPTIONS")
                 return target, None, authority
             scheme, separator, rest = target.partition(b"://")
             if not separator or scheme.lower() not in (b"http", b"https"):
-                raise Refusal(400, "the request target is not a path")
+                raise InvalidMessage(400, "the request target is not a path")
             # In absolute form, the target overrides Host (RFC 9112 section 3.2.2).
             authority, slash, rest = rest.partition(b"/")
             authority, question, _ = authority.partition(b"?")
             if question:
-                raise Refusal(400, "the request target has no path")
+                raise InvalidMessage(400, "the request target has no path")
             if not is_authority(authority):
-                raise Refusal(400, "the request target's authority is not a host with an optional port")
+                raise InvalidMessage(400, "the request target's authority is not a host with an optional port")
             target = b"/" + rest if slash else b"/"
         raw_path, question, query = target.partition(b"?")
         try:
             path = normalize_path(raw_path, self.path_policy)
         except ProtocolError as error:
-            raise Refusal(400, str(error)) from error
+            raise InvalidMessage(400, str(error)) from error
         except PathRedirect as redirect:
-            raise Refusal(307, str(redirect), redirect.path + question + query) from redirect
+            raise InvalidMessage(307, str(redirect), redirect.path + question + query) from redirect
         return raw_path if self._raw_paths else path, query if question else None, authority
 
 
@@ -347,8 +350,8 @@ def _count_hop(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     for position, (name, value) in enumerate(headers):
         if name == b"max-forwards":
             if not value.isdigit() or len(value) > 9:
-                raise Refusal(400, "Max-Forwards is not a number")
+                raise InvalidMessage(400, "Max-Forwards is not a number")
             if int(value) == 0:
-                raise Refusal(405, "this proxy neither forwards nor answers OPTIONS with Max-Forwards 0")
+                raise InvalidMessage(405, "this proxy neither forwards nor answers OPTIONS with Max-Forwards 0")
             headers[position] = (name, b"%d" % (int(value) - 1))
     return headers

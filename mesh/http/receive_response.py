@@ -13,8 +13,8 @@ from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.receiver import (
     HEAD_END,
     UNTIL_CLOSE,
+    InvalidMessage,
     Receiver,
-    Refusal,
     read_content_length,
     too_large,
     without_nominated,
@@ -125,21 +125,21 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         elif data.startswith(b"1.0 ", position + 5):
             self._http_minor = 0
         else:
-            raise Refusal(502, "the response is not HTTP/1.1 or HTTP/1.0")
+            raise InvalidMessage(502, "the response is not HTTP/1.1 or HTTP/1.0")
         self._raw = []
         self._parser = httptools.HttpResponseParser(self)  # an earlier parser would still expect a body
-        refused: httptools.HttpParserError | None = None
+        rejected: httptools.HttpParserError | None = None
         try:
             self._parser.feed_data(head)
         except httptools.HttpParserUpgrade:
             pass
         except httptools.HttpParserError as error:
-            refused = error
-        if refused is not None:  # outside `except`, or it would become the next error's context
-            self._parse_again(head, refused)
+            rejected = error
+        if rejected is not None:  # outside `except`, or it would become the next error's context
+            self._parse_again(head, rejected)
         read = self._head
         if read is None:
-            raise Refusal(502, "the end of the response headers is ambiguous")  # should be unreachable
+            raise InvalidMessage(502, "the end of the response headers is ambiguous")  # should be unreachable
         self._head = None
         self._finish_head(read)
         return end
@@ -147,12 +147,12 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
     def _keep_partial_head(self, data: bytes) -> None:
         """Buffer the start of a response's status line and headers until more data arrives.
 
-        Raise Refusal if the bytes so far are too long or cannot be the start of a valid response.
+        Raise InvalidMessage if the bytes so far are too long or cannot be the start of a valid response.
         """
         if not data.startswith(_BEGIN[: len(data)]):
-            raise Refusal(502, IN_HTTP2 if data[3:9] == _SETTINGS else "the response does not begin with HTTP/1")
+            raise InvalidMessage(502, IN_HTTP2 if data[3:9] == _SETTINGS else "the response does not begin with HTTP/1")
         if data.count(b"\n") != data.count(b"\r\n"):
-            raise Refusal(502, "a line of the response's head ends without CR")
+            raise InvalidMessage(502, "a line of the response's head ends without CR")
         if len(data) > self.head_bytes_max:
             raise too_large(self.head_bytes_max)
         self._partial = data
@@ -166,7 +166,7 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         """
         stripped = _BLANK_BEFORE_COLON.sub(rb"\1:", head)
         if stripped == head:
-            raise self._refusal(error) from None
+            raise self._convert_parse_error(error) from None
         self._raw = []
         self._parser = httptools.HttpResponseParser(self)
         self._feed_parser(stripped)
@@ -179,7 +179,7 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         if head.informational:
             self._informational += 1
             if self._informational > INFORMATIONAL_MAX:
-                raise Refusal(502, f"more than {INFORMATIONAL_MAX} informational responses")
+                raise InvalidMessage(502, f"more than {INFORMATIONAL_MAX} informational responses")
             self._head_bytes = 0
             if head.status == 100:
                 if not self._awaits_continue:
@@ -218,7 +218,7 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         """Validate the status and build the response head (llhttp callback)."""
         status = self._parser.get_status_code()
         if not 100 <= status <= 599:
-            raise Refusal(502, f"status {status} is outside 100 to 599")
+            raise InvalidMessage(502, f"status {status} is outside 100 to 599")
         self._head = self._read_head(status)
 
     def _read_head(self, status: int) -> ResponseHead:
@@ -233,20 +233,20 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
                 content_length = read_content_length(value)
             elif name == b"transfer-encoding":
                 if chunked or raw_value.lower() != b"chunked":
-                    raise Refusal(502, "the only supported Transfer-Encoding is a single chunked")
+                    raise InvalidMessage(502, "the only supported Transfer-Encoding is a single chunked")
                 chunked = True
             elif name == b"connection":
                 connection += tokens(value)
             elif name == b"upgrade":
                 upgrade = value.lower()
             elif b"_" in name:
-                raise Refusal(502, f"a header named {name.decode()} is not accepted")
+                raise InvalidMessage(502, f"a header named {name.decode()} is not accepted")
         if self._http_minor:
             keep_alive = b"close" not in connection
         else:  # HTTP/1.0 has no chunking, so do not reuse a connection that used it (RFC 9112 section 6.1)
             keep_alive = b"keep-alive" in connection and not chunked
         if status == 101 and (not upgrade or upgrade != self._upgrade or b"upgrade" not in connection):
-            raise Refusal(502, "a 101 response that does not match the request's Upgrade")
+            raise InvalidMessage(502, "a 101 response that does not match the request's Upgrade")
         self._chunked = chunked
         return ResponseHead(
             status,

@@ -31,7 +31,7 @@ SPELLINGS_KEPT_MAX: Final = 1000  # the limit on cached header names, which peer
 _lower_names: Final[dict[bytes, bytes]] = {}  # interned lower-case names by original spelling
 
 
-class Refusal(Exception):
+class InvalidMessage(Exception):
     """An internal exception that stops the parsing of an invalid HTTP message.
 
     The parser catches it and returns its `rejected` attribute, which holds the error status and reason, as an event.
@@ -94,8 +94,8 @@ class Receiver(ABC, Generic[Parser]):
                     position = self._receive_head(data, position)
                 else:
                     position = self._receive_body(data, position)
-        except Refusal as refusal:
-            self._reject(refusal.rejected)
+        except InvalidMessage as rejection:
+            self._reject(rejection.rejected)
         else:
             if self.upgraded:
                 self.unparsed += data[position:]
@@ -104,7 +104,7 @@ class Receiver(ABC, Generic[Parser]):
     def _receive_head(self, data: bytes, position: int) -> int:
         """Parse a start line and headers from `data` at `position`. Return the position at which parsing stopped.
 
-        The headers may continue in a later call. Raise Refusal if they are invalid.
+        The headers may continue in a later call. Raise InvalidMessage if they are invalid.
         """
 
     def _receive_body(self, data: bytes, position: int) -> int:
@@ -113,7 +113,7 @@ class Receiver(ABC, Generic[Parser]):
             try:
                 piece, end = chunks.feed(data, position)
             except ChunkFault as fault:
-                raise Refusal(431 if fault.too_large else 400, str(fault)) from fault
+                raise InvalidMessage(431 if fault.too_large else 400, str(fault)) from fault
             if piece:
                 self._events.append(piece)
             if chunks.done:
@@ -145,30 +145,30 @@ class Receiver(ABC, Generic[Parser]):
     def _feed_parser(self, data: bytes) -> bool:
         """Pass `data` to the llhttp parser. Return True if llhttp stopped at a protocol upgrade.
 
-        Raise Refusal if the data is not valid HTTP.
+        Raise InvalidMessage if the data is not valid HTTP.
         """
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade:
             return True
         except httptools.HttpParserError as error:
-            raise self._refusal(error) from None
+            raise self._convert_parse_error(error) from None
         return False
 
-    def _refusal(self, error: httptools.HttpParserError) -> Exception:
+    def _convert_parse_error(self, error: httptools.HttpParserError) -> Exception:
         """Convert an llhttp parse error to the exception that the caller should raise.
 
-        If one of this class's callbacks caused the error, return the callback's exception. Otherwise return a Refusal
-        with status 400, or 505 for an unsupported HTTP version.
+        If one of this class's callbacks caused the error, return the callback's exception. Otherwise return an
+        InvalidMessage with status 400, or 505 for an unsupported HTTP version.
         """
         cause = error.__context__
         if isinstance(cause, Exception) and (
-            isinstance(cause, Refusal) or isinstance(error, httptools.HttpParserCallbackError)
+            isinstance(cause, InvalidMessage) or isinstance(error, httptools.HttpParserCallbackError)
         ):
             return cause
         if "HTTP version" in str(error):
-            return Refusal(505, "the HTTP version is not supported")
-        return Refusal(400, str(error))
+            return InvalidMessage(505, "the HTTP version is not supported")
+        return InvalidMessage(400, str(error))
 
     def _reject(self, rejected: Rejected) -> None:
         self._events.append(rejected)
@@ -184,7 +184,7 @@ class Receiver(ABC, Generic[Parser]):
         """Split the received headers into two lists: the headers to forward, and those named in `special_names`.
 
         Names are converted to lower case. Trailing whitespace is removed only from the values in the first list. Raise
-        Refusal (431) if the headers exceed a limit.
+        InvalidMessage (431) if the headers exceed a limit.
         """
         raw = self._raw
         if len(raw) > HEADERS_MAX or self._head_bytes > self.head_bytes_max:
@@ -216,9 +216,9 @@ def _learn_name(spelling: bytes) -> bytes:
     return name
 
 
-def too_large(bytes_max: int = HEAD_BYTES_MAX) -> Refusal:
+def too_large(bytes_max: int = HEAD_BYTES_MAX) -> InvalidMessage:
     """Return the exception that rejects a message with status 431, because its headers are too many or too long."""
-    return Refusal(431, f"{TOO_LARGE} {HEADERS_MAX} fields or {bytes_max} bytes")
+    return InvalidMessage(431, f"{TOO_LARGE} {HEADERS_MAX} fields or {bytes_max} bytes")
 
 
 def without_nominated(headers: list[tuple[bytes, bytes]], connection: tuple[bytes, ...]) -> Headers:
@@ -230,8 +230,8 @@ def without_nominated(headers: list[tuple[bytes, bytes]], connection: tuple[byte
 
 
 def read_content_length(value: bytes) -> int:
-    """Parse a Content-Length value whose syntax llhttp has checked. Raise Refusal if it is too large."""
+    """Parse a Content-Length value whose syntax llhttp has checked. Raise InvalidMessage if it is too large."""
     length = int(value)
     if length > BODY_BYTES_MAX:
-        raise Refusal(413, "the Content-Length is too large")
+        raise InvalidMessage(413, "the Content-Length is too large")
     return length

@@ -40,19 +40,19 @@ def length_line(length: int) -> bytes:
 def upgrade_lines(protocol: bytes) -> tuple[bytes, bytes]:
     """Return the header lines that request or accept an upgrade. Raise ProtocolError if `protocol` is invalid."""
     if not is_text(protocol):
-        _refuse("upgrade")
+        _reject("upgrade")
     return b"connection: upgrade", b"upgrade: " + protocol
 
 
-def _check_name(name: bytes, refused: Callable[[bytes], bool]) -> None:
-    """Raise ProtocolError if `name` is not a valid header name, or if the predicate `refused` forbids it."""
+def _check_name(name: bytes, rejected: Callable[[bytes], bool]) -> None:
+    """Raise ProtocolError if `name` is not a valid header name, or if the predicate `rejected` forbids it."""
     if _TOKEN.fullmatch(name) is None:
         raise ProtocolError(f"{name!r} is not a header name, so the message was not sent")
-    if refused(name.lower()):
+    if rejected(name.lower()):
         raise ProtocolError(f"the header or trailer {name.decode()} is reserved, so the message was not sent")
 
 
-def _refuse(what: str) -> NoReturn:
+def _reject(what: str) -> NoReturn:
     raise ProtocolError(f"the {what} contains an invalid space or control character, so the message was not sent")
 
 
@@ -67,7 +67,7 @@ def _header_line(pair: tuple[bytes, bytes], what: str) -> bytes:
                 _good_names.clear()
             _good_names.add(name)
     if not is_text(value):
-        _refuse(what)
+        _reject(what)
     line = b": ".join(pair)
     if good and len(line) <= LINE_BYTES_MAX and name not in NOT_KEPT and name.lower() not in NOT_KEPT:
         if len(_header_lines) >= LINES_KEPT_MAX:
@@ -87,7 +87,7 @@ def _lines(pieces: list[bytes], headers: Headers, rest: tuple[bytes, ...], what:
 
 def _host_line(authority: bytes) -> bytes:
     if _AUTHORITY.fullmatch(authority) is None:
-        _refuse("request")
+        _reject("request")
     line = b"host: " + authority
     if len(line) <= LINE_BYTES_MAX:
         if len(_host_lines) >= LINES_KEPT_MAX:
@@ -98,7 +98,7 @@ def _host_line(authority: bytes) -> bytes:
 
 def _check_request_line(line: bytes) -> None:
     if _REQUEST_LINE.fullmatch(line) is None:
-        _refuse("request")
+        _reject("request")
     if len(line) <= LINE_BYTES_MAX:
         if len(_request_lines) >= LINES_KEPT_MAX:
             _request_lines.clear()
@@ -129,7 +129,7 @@ def response_bytes(head: ResponseHead, rest: tuple[bytes, ...]) -> bytes:
     start = STATUS_LINES.get(status)
     if start is None or (head.reason and head.reason != REASONS[status]):
         if not (100 <= status <= 599 and is_text(head.reason)):
-            _refuse("response")
+            _reject("response")
         start = b"HTTP/1.1 %d %b" % (status, head.reason)
     return _lines([start], head.headers, rest, "response")
 
@@ -138,7 +138,7 @@ def _last_chunk(trailers: Headers) -> bytes:
     for name, value in trailers:
         _check_name(name, is_forbidden_trailer)
         if not is_text(value):
-            _refuse("trailer")
+            _reject("trailer")
     return b"\r\n".join((b"0", *map(b": ".join, trailers), b"\r\n"))
 
 

@@ -45,7 +45,7 @@ def read_request(fields: list[Field], policy: PathPolicy, *, ended: bool) -> Req
     plain: list[Field] = []
     content_length: int | None = None
     te_trailers = expects_continue = False
-    refused: Rejected | None = None
+    rejected: Rejected | None = None
     seen, cookie_at = 0, -1  # a bit per pseudo-header seen; the index of the first cookie
     for field in fields:
         name, value = field
@@ -91,16 +91,16 @@ def read_request(fields: list[Field], policy: PathPolicy, *, ended: bool) -> Req
             host = value
         elif name == b"expect":
             if value.lower() != b"100-continue":
-                refused = Rejected(417, "the only supported Expect value is 100-continue")
+                rejected = Rejected(417, "the only supported Expect value is 100-continue")
             expects_continue = True
         elif name in FOLDED:
-            refused = Rejected(400, f"a header named {name.decode()} is not accepted")
+            rejected = Rejected(400, f"a header named {name.decode()} is not accepted")
         elif name in _OF_HTTP1:
             return MALFORMED
     if seen & 7 != 7 and method != b"CONNECT":
         return MALFORMED
-    if refused is not None:
-        return refused
+    if rejected is not None:
+        return rejected
     if seen & 16:
         if method != b"CONNECT" or seen & 15 != 15 or ended or content_length is not None:
             return MALFORMED

@@ -47,32 +47,10 @@ class Receiver(Sender, ABC):
     """
 
     __slots__ = (
-        "_begun",
-        "_block",
-        "_block_bytes_max",
-        "_block_flags",
-        "_block_stream",
-        "_continuations",
-        "_decoder",
-        "_frame_bytes_max",
-        "_free_resets_at",
-        "_idle_since",
-        "_is_client",
-        "_last",
-        "_last_taken",
-        "_now",
-        "_preface",
-        "_received",
-        "_reset_early",
-        "_rest",
-        "_shift_max",
-        "_stream_window",
-        "broken",
-        "going_away",
-        "peer_connects",
-        "peer_streams_max",
-        "rapid_reset_detected",
-        "settled",
+        "_begun", "_block", "_block_bytes_max", "_block_flags", "_block_stream", "_continuations", "_decoder",
+        "_frame_bytes_max", "_free_resets_at", "_idle_since", "_is_client", "_last", "_last_taken", "_now", "_preface",
+        "_received", "_reset_early", "_rest", "_shift_max", "_stream_window", "broken", "going_away", "peer_connects",
+        "peer_streams_max", "rapid_reset_detected", "settled",
     )  # fmt: skip
 
     def __init__(
@@ -119,7 +97,7 @@ class Receiver(Sender, ABC):
         """Parse the header fields of a request or response into `delivery`. Return False if they are malformed."""
 
     @abstractmethod
-    def _refuse_behind(self, last: int, deliveries: list[Delivery]) -> None:
+    def _handle_goaway(self, last: int, deliveries: list[Delivery]) -> None:
         """Handle the peer's GOAWAY frame, which means that it will not process streams with an ID above `last`."""
 
     def receive(self, data: bytes, now: float = 0.0) -> list[Delivery]:
@@ -477,7 +455,7 @@ class Receiver(Sender, ABC):
                 raise ConnectionFault(
                     frames.PROTOCOL_ERROR if number else frames.FRAME_SIZE_ERROR, "a malformed GOAWAY"
                 )
-            self._refuse_behind(int.from_bytes(payload[:4], "big") & 0x7FFFFFFF, deliveries)
+            self._handle_goaway(int.from_bytes(payload[:4], "big") & 0x7FFFFFFF, deliveries)
         elif kind == frames.PRIORITY:
             if not number:
                 raise ConnectionFault(frames.PROTOCOL_ERROR, "PRIORITY on stream 0")

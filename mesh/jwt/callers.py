@@ -17,11 +17,11 @@ from mesh.errors import Code, ConfigError
 from mesh.http.head import NO_CLAIMS, Claims, Headers, RequestHead
 from mesh.jwt.keys import Key, read_keys
 from mesh.jwt.rules import TokenPlace, TokenRule
-from mesh.jwt.tokens import Token, TokenRefused, verify
+from mesh.jwt.tokens import InvalidJwt, Token, verify
 from mesh.model.claims import claim_of, values_of
 
 REMEMBERED_BYTES_MAX = 4 * 1024 * 1024  # per cache (valid and rejected JWTs): a few thousand entries
-REFUSED_S = 10.0  # rejections are cached only briefly, because the clock may be corrected
+REJECTED_CACHE_S = 10.0  # rejections are cached only briefly, because the clock may be corrected
 TOKENS_MAX = 8  # per request
 
 _Found = tuple[TokenPlace, bytes, bytes]  # the location, the raw header value, and the JWT
@@ -41,7 +41,7 @@ class Identified:
         told: frozenset[bytes],
         claims: Claims = NO_CLAIMS,
         *,
-        refusal: TokenRefused | None = None,
+        refusal: InvalidJwt | None = None,
         problem: str = "",
         found: Iterable[_Found] = (),
         taken: Iterable[_Found] = (),
@@ -208,13 +208,13 @@ class Callers:
 
     def _judge(self, found: tuple[_Found, ...], now_s: float) -> Identified:
         if len(found) > TOKENS_MAX:
-            too_many = TokenRefused(f"the request has more than {TOKENS_MAX} JWTs")
-            return Identified(self._told, refusal=too_many, found=found, until_s=now_s + REFUSED_S)
+            too_many = InvalidJwt(f"the request has more than {TOKENS_MAX} JWTs")
+            return Identified(self._told, refusal=too_many, found=found, until_s=now_s + REJECTED_CACHE_S)
         claims: dict[bytes, tuple[bytes, ...]] = {}
         taken: list[_Found] = []
         added: list[tuple[bytes, bytes]] = []
-        problems: list[TokenRefused] = []
-        refusal: TokenRefused | None = None
+        problems: list[InvalidJwt] = []
+        rejection: InvalidJwt | None = None
         until_s, is_known = float("inf"), False
         for rule, keys in zip(self._rules, self._keys, strict=True):
             mine = [one for one in found if one[0] in rule.places]
@@ -222,13 +222,13 @@ class Callers:
                 continue
             try:
                 tokens = [verify(token, rule, keys, now_s) for _, _, token in mine]
-            except TokenRefused as error:
-                until_s = min(until_s, error.until_s, now_s + REFUSED_S)
+            except InvalidJwt as error:
+                until_s = min(until_s, error.until_s, now_s + REJECTED_CACHE_S)
                 self.met_unknown_key |= error.code == Code.JWT_UNKNOWN_KEY
                 if not rule.refuses:
                     problems.append(error)
-                elif refusal is None or refusal.code == Code.JWT_UNKNOWN_ISSUER:
-                    refusal = error
+                elif rejection is None or rejection.code == Code.JWT_UNKNOWN_ISSUER:
+                    rejection = error
                 continue
             is_known |= rule.refuses
             until_s = min(until_s, *(token.until_s for token in tokens))
@@ -236,8 +236,8 @@ class Callers:
             added += _told(rule, tokens[0])
             if not rule.keeps:
                 taken += mine
-        if refusal is not None and not is_known:
-            return Identified(self._told, refusal=refusal, found=found, until_s=until_s)
+        if rejection is not None and not is_known:
+            return Identified(self._told, refusal=rejection, found=found, until_s=until_s)
         problem = "; ".join(dict.fromkeys(map(str, problems)))
         return Identified(
             self._told, claims, problem=problem, found=found, taken=taken, added=tuple(added), until_s=until_s

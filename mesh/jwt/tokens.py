@@ -18,7 +18,7 @@ TOKEN_BYTES_MAX = 32 * 1024  # JWTs with hundreds of groups take about 10 KiB
 _SEGMENT: Final = re.compile(rb"[A-Za-z0-9_-]*")
 
 
-class TokenRefused(MeshError):
+class InvalidJwt(MeshError):
     """The error for an invalid JWT, with Envoy's error message.
 
     `status` is the HTTP status of the response. `until_s` is the Unix time at which a JWT that is not yet valid becomes
@@ -40,25 +40,25 @@ class Token(msgspec.Struct, frozen=True):
 
 
 def verify(token: bytes, rule: TokenRule, keys: Sequence[Key], now_s: float) -> Token:
-    """Validate a JWT and return it, or raise TokenRefused. The expensive signature check comes last."""
+    """Validate a JWT and return it, or raise InvalidJwt. The expensive signature check comes last."""
     if len(token) > TOKEN_BYTES_MAX:
-        raise TokenRefused(f"Jwt is longer than {TOKEN_BYTES_MAX} bytes")
+        raise InvalidJwt(f"Jwt is longer than {TOKEN_BYTES_MAX} bytes")
     parts = token.split(b".")
     if len(parts) != 3 or not all(parts):
-        raise TokenRefused("Jwt is not in the form of Header.Payload.Signature with two dots and 3 sections")
+        raise InvalidJwt("Jwt is not in the form of Header.Payload.Signature with two dots and 3 sections")
     header, claims = _object(parts[0], "header"), _object(parts[1], "payload")
     algorithm = header.get("alg")
     if not isinstance(algorithm, str):
-        raise TokenRefused("Jwt header [alg] field is required and must be a string")
+        raise InvalidJwt("Jwt header [alg] field is required and must be a string")
     if algorithm not in ALGORITHMS:
         if algorithm in _SHARED:
-            raise TokenRefused(NO_KEY, code=Code.JWT_UNKNOWN_KEY)
-        raise TokenRefused("Jwt header [alg] is not supported")
+            raise InvalidJwt(NO_KEY, code=Code.JWT_UNKNOWN_KEY)
+        raise InvalidJwt("Jwt header [alg] is not supported")
     if "crit" in header:
-        raise TokenRefused("Jwt header [crit] asks for what is not supported")
+        raise InvalidJwt("Jwt header [crit] asks for what is not supported")
     signature = _decoded(parts[2], "signature")
     if rule.issuer and claims.get("iss") != rule.issuer:
-        raise TokenRefused(UNKNOWN_ISSUER, code=Code.JWT_UNKNOWN_ISSUER)
+        raise InvalidJwt(UNKNOWN_ISSUER, code=Code.JWT_UNKNOWN_ISSUER)
     until_s = _check_times(claims, rule.skew_s, now_s)
     _check_audience(claims, rule.audiences)
     key_id = header.get("kid")
@@ -68,12 +68,12 @@ def verify(token: bytes, rule: TokenRule, keys: Sequence[Key], now_s: float) -> 
         if algorithm in key.algorithms and (key_id is None or key.key_id is None or key.key_id == key_id)
     ]
     if not keys:
-        raise TokenRefused(NO_KEYS)
+        raise InvalidJwt(NO_KEYS)
     if not able:
-        raise TokenRefused(NO_KEY, code=Code.JWT_UNKNOWN_KEY)
+        raise InvalidJwt(NO_KEY, code=Code.JWT_UNKNOWN_KEY)
     signed = parts[0] + b"." + parts[1]
     if not any(key.verifies(signed, signature, algorithm) for key in able):
-        raise TokenRefused("Jwt verification fails")
+        raise InvalidJwt("Jwt verification fails")
     return Token(claims, parts[1], until_s)
 
 
@@ -85,11 +85,11 @@ NO_KEYS: Final = "Jwks remote fetch is failed"
 
 def _decoded(segment: bytes, what: str) -> bytes:
     if _SEGMENT.fullmatch(segment) is None:
-        raise TokenRefused(f"Jwt {what} is an invalid Base64url encoded")
+        raise InvalidJwt(f"Jwt {what} is an invalid Base64url encoded")
     try:
         return base64.urlsafe_b64decode(segment + b"=" * (-len(segment) % 4))
     except binascii.Error:
-        raise TokenRefused(f"Jwt {what} is an invalid Base64url encoded") from None
+        raise InvalidJwt(f"Jwt {what} is an invalid Base64url encoded") from None
 
 
 def _object(segment: bytes, what: str) -> dict[str, object]:
@@ -99,14 +99,14 @@ def _object(segment: bytes, what: str) -> dict[str, object]:
     except (msgspec.DecodeError, RecursionError, UnicodeError):
         found = None
     if not isinstance(found, dict):
-        raise TokenRefused(f"Jwt {what} is an invalid JSON")
+        raise InvalidJwt(f"Jwt {what} is an invalid JSON")
     return found
 
 
 def _check_times(claims: dict[str, object], skew_s: float, now_s: float) -> float:
     """Return the Unix time at which the JWT expires, including the allowed clock skew.
 
-    Raise TokenRefused if the JWT is expired or not yet valid, or if its `exp` or `nbf` claim is malformed.
+    Raise InvalidJwt if the JWT is expired or not yet valid, or if its `exp` or `nbf` claim is malformed.
     """
     times: dict[str, float] = {}
     for name in ("exp", "nbf"):
@@ -114,14 +114,14 @@ def _check_times(claims: dict[str, object], skew_s: float, now_s: float) -> floa
         if value is None:
             continue
         if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 2**63:
-            raise TokenRefused(f"Jwt payload [{name}] field is not an integer")
+            raise InvalidJwt(f"Jwt payload [{name}] field is not an integer")
         times[name] = float(value)
     begins_s = times.get("nbf", 0.0) - skew_s
     if now_s < begins_s:
-        raise TokenRefused("Jwt not yet valid", until_s=begins_s)
+        raise InvalidJwt("Jwt not yet valid", until_s=begins_s)
     ends_s = times.get("exp", math.inf) + skew_s
     if now_s > ends_s:
-        raise TokenRefused("Jwt is expired")
+        raise InvalidJwt("Jwt is expired")
     return ends_s
 
 
@@ -132,7 +132,7 @@ def _check_audience(claims: dict[str, object], audiences: Sequence[str]) -> None
     named = given if isinstance(given, list) else [given]
     wanted = {_bare(one) for one in audiences}
     if not any(isinstance(one, str) and _bare(one) in wanted for one in named):
-        raise TokenRefused("Audiences in Jwt are not allowed", status=403)
+        raise InvalidJwt("Audiences in Jwt are not allowed", status=403)
 
 
 def _bare(audience: str) -> str:

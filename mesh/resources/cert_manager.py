@@ -8,7 +8,7 @@ import msgspec
 
 from mesh.ca.key_pairs import certificates_pem
 from mesh.errors import ConfigError, InvalidField
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
 from mesh.traffic.fields import Table
 
 GROUP: Final = "cert-manager.io"
@@ -26,11 +26,11 @@ _SECRET_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?")
 _DIRECTORY: Final = re.compile(r"https://[^\s/@?#]+(?:/\S*)?")
 
 _TEXT = Leaf("text")
-_ONLY_ACME = Refused("Mesh issues only through ACME; store other certificates with `mesh create secret tls`")
-_ONLY_HOSTS = Refused("an ACME certificate has only DNS names; list them in `dnsNames`", harmless=([],))
-_ONLY_PEM = Refused("Mesh stores a certificate only as PEM, for its own proxies")
+_ONLY_ACME = Unsupported("Mesh issues only through ACME; store other certificates with `mesh create secret tls`")
+_ONLY_HOSTS = Unsupported("an ACME certificate has only DNS names; list them in `dnsNames`", harmless=([],))
+_ONLY_PEM = Unsupported("Mesh stores a certificate only as PEM, for its own proxies")
 _LABELS = ByName(_TEXT)
-_NO_PODS = Refused("the gateways respond to challenges themselves, so remove this field")
+_NO_PODS = Unsupported("the gateways respond to challenges themselves, so remove this field")
 
 
 def _ignored(shape: Shape, reason: str) -> Noted:
@@ -51,7 +51,7 @@ _ANY_GATEWAY = "its settings have no effect: every HTTP listener of every gatewa
 _SOLVER = Fields(
     {
         "http01": Noted(Fields({"gatewayHTTPRoute": _ROUTE, "ingress": _INGRESS}), _ANY_GATEWAY, waits=True),
-        "dns01": Refused("Mesh solves only HTTP-01 challenges; use `http01`"),
+        "dns01": Unsupported("Mesh solves only HTTP-01 challenges; use `http01`"),
         "selector": _ignored(_SELECTOR, "every name is validated with HTTP-01"),
     }
 )
@@ -65,11 +65,13 @@ _ACME = Fields(
         "privateKeySecretRef": _ignored(
             Fields(_texts("name", "key")), "the servers generate and store the account's key"
         ),
-        "skipTLSVerify": Refused("the directory is always verified; put its CA in `caBundle`", harmless=(False,)),
-        "externalAccountBinding": Refused("external account binding is not supported; use a CA that needs none"),
-        "preferredChain": Refused("Mesh uses the CA's default chain", harmless=("",)),
-        "disableAccountKeyGeneration": Refused("Mesh cannot import an account's key", harmless=(False,)),
-        "enableDurationFeature": Refused("the CA chooses the lifetime; select one with `profile`", harmless=(False,)),
+        "skipTLSVerify": Unsupported("the directory is always verified; put its CA in `caBundle`", harmless=(False,)),
+        "externalAccountBinding": Unsupported("external account binding is not supported; use a CA that needs none"),
+        "preferredChain": Unsupported("Mesh uses the CA's default chain", harmless=("",)),
+        "disableAccountKeyGeneration": Unsupported("Mesh cannot import an account's key", harmless=(False,)),
+        "enableDurationFeature": Unsupported(
+            "the CA chooses the lifetime; select one with `profile`", harmless=(False,)
+        ),
     },
     required=("server",),
     essential=("*",),
@@ -95,7 +97,7 @@ CERTIFICATE: Final = Fields(
             {
                 "algorithm": Leaf("text", ("ECDSA", "RSA")),
                 "size": Leaf("integer"),
-                "rotationPolicy": Refused("every certificate gets a new key", harmless=("Always",)),
+                "rotationPolicy": Unsupported("every certificate gets a new key", harmless=("Always",)),
                 "encoding": _ignored(_TEXT, "the key cannot be read"),
             },
             essential=("*",),
@@ -106,7 +108,7 @@ CERTIFICATE: Final = Fields(
             Fields({"labels": _LABELS, "annotations": _LABELS}), "Secrets have no labels or annotations"
         ),
         "revisionHistoryLimit": _ignored(Leaf("integer"), "Mesh keeps no history of requests"),
-        "isCA": Refused("ACME issues no CA certificates", harmless=(False,)),
+        "isCA": Unsupported("ACME issues no CA certificates", harmless=(False,)),
         **dict.fromkeys(
             ("ipAddresses", "uris", "emailAddresses", "otherNames", "subject", "literalSubject"), _ONLY_HOSTS
         ),

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import inspect
 
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS, Kind
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape, described
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported, described
 from mesh.traffic.neutral import INTERNAL_FIELDS, ServiceTraffic
 
 _HEAD = """# Resource reference
@@ -132,7 +132,7 @@ def _kind(kind: Kind, rows: list[str]) -> Iterator[str]:
     yield from (*_COLUMNS, *rows, "")
     rejected: dict[tuple[str, str], list[str]] = {}
     for path, shape in described(kind.spec, _root(kind)):
-        if isinstance(shape, Refused):
+        if isinstance(shape, Unsupported):
             accepted = ", ".join(f"`{msgspec.json.encode(value).decode()}`" for value in shape.harmless)
             rejected.setdefault((accepted or "none", shape.advice), []).append(path)
     if rejected:

@@ -58,7 +58,7 @@ class Fields(msgspec.Struct, frozen=True):
     essential: tuple[str, ...] = ()
 
 
-class Refused(msgspec.Struct, frozen=True):
+class Unsupported(msgspec.Struct, frozen=True):
     """An unsupported field, with advice for the user. The `harmless` values are accepted, since they change nothing."""
 
     advice: str
@@ -77,7 +77,7 @@ class Noted(msgspec.Struct, frozen=True):
     told: bool = True
 
 
-Shape: TypeAlias = Leaf | Many | ByName | Fields | Refused | Noted
+Shape: TypeAlias = Leaf | Many | ByName | Fields | Unsupported | Noted
 
 
 class Remark(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ def judge(shape: Fields, value: object) -> Judged:
     return Judged(kept if isinstance(kept, dict) else None, tuple(judge.faults), tuple(judge.notes))
 
 
-def described(shape: Shape, path: str = "") -> Iterator[tuple[str, Leaf | Refused | Noted]]:
+def described(shape: Shape, path: str = "") -> Iterator[tuple[str, Leaf | Unsupported | Noted]]:
     """Yield each field of a schema with its path, in which `[]` is a list item and `<name>` a user-defined key."""
     match shape:
         case Fields(fields=fields):
@@ -144,9 +144,9 @@ class _Judge:
         match shape:
             case Leaf():
                 problem = leaf_problem(shape, value)
-                return self._refuse(keys, problem) if problem else value
-            case Refused(advice=advice, harmless=harmless):
-                return _MISSING if value in harmless else self._refuse(keys, advice)
+                return self._reject(keys, problem) if problem else value
+            case Unsupported(advice=advice, harmless=harmless):
+                return _MISSING if value in harmless else self._reject(keys, advice)
             case Noted(shape=inner, note=note, waits=waits, told=told):
                 kept = self.value(inner, value, keys)
                 if kept is not _MISSING and told:
@@ -156,18 +156,18 @@ class _Judge:
                 return self._many(shape, value, keys)
             case ByName(value=inner):
                 if not isinstance(value, Mapping):
-                    return self._refuse(keys, f"{_shown(value)} is not an object")
+                    return self._reject(keys, f"{_shown(value)} is not an object")
                 return self._members(dict.fromkeys(value, inner), value, keys, ("*",))
             case Fields():
                 return self._fields(shape, value, keys)
 
-    def _refuse(self, keys: Keys, text: str) -> _Missing:
+    def _reject(self, keys: Keys, text: str) -> _Missing:
         self.faults.append(Remark(keys, text))
         return _MISSING
 
     def _many(self, shape: Many, value: object, keys: Keys) -> object:
         if not isinstance(value, Sequence) or isinstance(value, str):
-            return self._refuse(keys, f"{_shown(value)} is not a list")
+            return self._reject(keys, f"{_shown(value)} is not a list")
         kept = [self.value(shape.item, one, (*keys, number)) for number, one in enumerate(value)]
         found = [one for one in kept if one is not _MISSING]
         if len(found) < len(kept) and (shape.whole or not found):
@@ -176,16 +176,16 @@ class _Judge:
 
     def _fields(self, shape: Fields, value: object, keys: Keys) -> object:
         if not isinstance(value, Mapping):
-            return self._refuse(keys, f"{_shown(value)} is not an object")
+            return self._reject(keys, f"{_shown(value)} is not an object")
         given = {name: one for name, one in value.items() if one is not None}
         missing = [name for name in shape.required if name not in given]
         if missing:
-            return self._refuse(keys, f"{missing[0]} is missing")
+            return self._reject(keys, f"{missing[0]} is missing")
         present = [name for name in (*shape.one_of, *shape.at_most_one) if name in given]
         if len(present) > 1:
-            return self._refuse(keys, f"{' and '.join(present)} are mutually exclusive")
+            return self._reject(keys, f"{' and '.join(present)} are mutually exclusive")
         if shape.one_of and not present:
-            return self._refuse(keys, f"one of {', '.join(shape.one_of)} is required")
+            return self._reject(keys, f"one of {', '.join(shape.one_of)} is required")
         return self._members(shape.fields, given, keys, shape.essential)
 
     def _members(
@@ -197,7 +197,7 @@ class _Judge:
             inner, faults = shapes.get(name), len(self.faults)
             if inner is None:
                 problem = unknown(name, shapes) if faults < _HINTS_MAX else "unknown field"
-                found: object = self._refuse((*keys, name), problem)
+                found: object = self._reject((*keys, name), problem)
             else:
                 found = self.value(inner, one, (*keys, name))
             if found is not _MISSING:

@@ -40,7 +40,7 @@ from mesh.traffic.entries.security import ExportedServices, JwtProvider, RemoteK
 from mesh.traffic.gateway_rules import GATEWAY_CHECKS, EntryChecks
 from mesh.traffic.graph import single
 from mesh.traffic.resolver import BALANCER_POLICIES, outlier_detection_of
-from mesh.traffic.rule_checks import check_tls_limits, is_domain_name, quoted, refuse_if, refuse_some, required_path
+from mesh.traffic.rule_checks import check_tls_limits, is_domain_name, quoted, reject_if, reject_problems, required_path
 
 META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
@@ -57,10 +57,10 @@ def check_entry(entry: ConfigEntry, check_filter: Callable[[str], object]) -> No
     """
     meta = _meta_problems(entry.meta)
     if entry.kind == "service-defaults":
-        refuse_if(entry.name == "*", "service-defaults name must be the name of a service, and not a wildcard")
-        refuse_some([*meta, *_service_defaults_problems(ServiceDefaults.of(entry))])
+        reject_if(entry.name == "*", "service-defaults name must be the name of a service, and not a wildcard")
+        reject_problems([*meta, *_service_defaults_problems(ServiceDefaults.of(entry))])
         return
-    refuse_some(meta)
+    reject_problems(meta)
     if entry.kind == "service-resolver":
         _check_resolver(entry.name, ServiceResolver.of(entry), check_filter)
     elif entry.kind == "service-splitter":
@@ -95,51 +95,51 @@ def _check_router(body: ServiceRouter) -> None:
             if path:
                 required_path(path, f"{here} {name}")
         paths = _count(http.path_exact, http.path_prefix, http.path_regex)
-        refuse_if(paths > 1, f"{here} should only contain at most one of PathExact, PathPrefix, or PathRegex")
+        reject_if(paths > 1, f"{here} should only contain at most one of PathExact, PathPrefix, or PathRegex")
         for field, conditions, spoken in (
             ("Header", http.header, "Present, Exact, Prefix, Suffix, or Regex"),
             ("QueryParam", http.query_param, "Present, Exact, or Regex"),
         ):
             for position, match in enumerate[HeaderCondition | QueryCondition](conditions):
                 where = f"{here} {field}[{position}]"
-                refuse_if(not match.name, f"{where} missing required Name field")
-                refuse_if(len(string_matches(match)) != 1, f"{where} should only contain one of {spoken}")
+                reject_if(not match.name, f"{where} missing required Name field")
+                reject_if(len(string_matches(match)) != 1, f"{where} should only contain one of {spoken}")
         seen: set[str] = set()
         for method in http.methods:
-            refuse_if(method not in METHODS, f"{here} Methods contains an invalid method {quoted(method)}")
-            refuse_if(method in seen, f"{here} Methods contains {quoted(method)} more than once")
+            reject_if(method not in METHODS, f"{here} Methods contains an invalid method {quoted(method)}")
+            reject_if(method in seen, f"{here} Methods contains {quoted(method)} more than once")
             seen.add(method)
-        refuse_if(
+        reject_if(
             destination.prefix_rewrite and not (http.path_exact or http.path_prefix),
             f"{here} cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix",
         )
         for condition in destination.retry_on:
-            refuse_if(
+            reject_if(
                 condition not in RETRY_CONDITIONS, f"{here} contains an invalid retry condition: {quoted(condition)}"
             )
 
 
 def _check_splitter(name: str, body: ServiceSplitter) -> None:
     splits = body.splits
-    refuse_if(not splits, "no splits configured")
+    reject_if(not splits, "no splits configured")
     seen: set[tuple[str, str]] = set()
     for split in splits:
         if split.request_headers or split.response_headers:
             continue  # a destination may be repeated with different header modifiers
         destination = split.service or name, split.service_subset
-        refuse_if(
+        reject_if(
             destination in seen,
             f"split destination occurs more than once: service={quoted(destination[0])}, "
             f'subset={quoted(destination[1])}, namespace="", partition=""',
         )
         seen.add(destination)
     total = sum(round(split.weight * _WEIGHT_UNITS) for split in splits)
-    refuse_if(
+    reject_if(
         total != 100 * _WEIGHT_UNITS, f"the sum of all split weights must be 100, not {single(total / _WEIGHT_UNITS):f}"
     )
     for split in splits:
         weight = split.weight
-        refuse_if(weight < 0, f"{split.where}.Weight is {weight:g}: weights must not be negative")
+        reject_if(weight < 0, f"{split.where}.Weight is {weight:g}: weights must not be negative")
 
 
 def _check_resolver(name: str, body: ServiceResolver, check_filter: Callable[[str], object]) -> None:
@@ -152,44 +152,44 @@ def _check_resolver(name: str, body: ServiceResolver, check_filter: Callable[[st
         except ConfigError as error:
             raise ConfigError(f"Filter for subset {quoted(subset)} is not a valid expression: {error}") from None
     default = body.default_subset
-    refuse_if(default and default not in subsets, f"DefaultSubset {quoted(default)} is not a valid subset")
-    refuse_if(body.prioritize_by_locality.mode, "Prioritize-by-locality requires Consul Enterprise ")
+    reject_if(default and default not in subsets, f"DefaultSubset {quoted(default)} is not a valid subset")
+    reject_if(body.prioritize_by_locality.mode, "Prioritize-by-locality requires Consul Enterprise ")
     if body.redirect:
-        refuse_if(body.failover, "Redirect and Failover cannot both be set")
+        reject_if(body.failover, "Redirect and Failover cannot both be set")
         _check_redirect(name, body.redirect, subsets)
     for subset, failover in body.failover.items():
         _check_failover(name, subset, failover, subsets)
     for field, timeout_s in (("ConnectTimeout", body.connect_timeout_s), ("RequestTimeout", body.request_timeout_s)):
-        refuse_if(timeout_s < 0, f"Bad {field} '{format_duration(timeout_s)}', must be >= 0")
+        reject_if(timeout_s < 0, f"Bad {field} '{format_duration(timeout_s)}', must be >= 0")
     if body.load_balancer:
         _check_load_balancer(body.load_balancer)
 
 
 def _check_subset_name(subset: str) -> None:
-    refuse_if(not subset, "Subset defined with empty name")
+    reject_if(not subset, "Subset defined with empty name")
     here = f"Subset {quoted(subset)} is invalid: must be"
-    refuse_if(len(subset) > _LABEL_MAX, f"{here} non-empty and 63 characters or fewer")
-    refuse_if(
+    reject_if(len(subset) > _LABEL_MAX, f"{here} non-empty and 63 characters or fewer")
+    reject_if(
         not _LABEL.fullmatch(subset),
         f"{here} 63 characters or fewer, begin or end with lower case alphanumeric characters, and contain lower case "
         "alphanumeric characters or '-' in between",
     )
 
 
-def _refuse_tenancy(where: str, partition: str, namespace: str, sameness_group: str = "") -> None:
+def _reject_tenancy(where: str, partition: str, namespace: str, sameness_group: str = "") -> None:
     for name, value in (("Partition", partition), ("Namespace", namespace), ("SamenessGroup", sameness_group)):
-        refuse_if(value, f"{where}Setting {name} requires Consul Enterprise")
+        reject_if(value, f"{where}Setting {name} requires Consul Enterprise")
 
 
 def _check_redirect(name: str, redirect: Redirect, subsets: Mapping[str, ResolverSubset]) -> None:
-    _refuse_tenancy("Redirect: ", redirect.partition, redirect.namespace, redirect.sameness_group)
+    _reject_tenancy("Redirect: ", redirect.partition, redirect.namespace, redirect.sameness_group)
     service, subset, peer = redirect.service, redirect.service_subset, redirect.peer
-    refuse_if(not (service or subset or peer or redirect.datacenter), "Redirect is empty")
-    refuse_if(peer and subset, "Redirect.Peer cannot be set with Redirect.ServiceSubset")
-    refuse_if(peer and redirect.datacenter, "Redirect.Peer cannot be set with Redirect.Datacenter")
-    refuse_if(subset and not service, "Redirect.ServiceSubset defined without Redirect.Service")
-    refuse_if(peer and not service, "Redirect.Peer defined without Redirect.Service")
-    refuse_if(
+    reject_if(not (service or subset or peer or redirect.datacenter), "Redirect is empty")
+    reject_if(peer and subset, "Redirect.Peer cannot be set with Redirect.ServiceSubset")
+    reject_if(peer and redirect.datacenter, "Redirect.Peer cannot be set with Redirect.Datacenter")
+    reject_if(subset and not service, "Redirect.ServiceSubset defined without Redirect.Service")
+    reject_if(peer and not service, "Redirect.Peer defined without Redirect.Service")
+    reject_if(
         subset and service == name and subset not in subsets,
         f"Redirect.ServiceSubset {quoted(subset)} is not a valid subset of {quoted(name)}",
     )
@@ -197,66 +197,66 @@ def _check_redirect(name: str, redirect: Redirect, subsets: Mapping[str, Resolve
 
 def _check_failover(name: str, key: str, failover: Failover, subsets: Mapping[str, ResolverSubset]) -> None:
     here = f"Bad Failover[{quoted(key)}]"
-    _refuse_tenancy(f"{here}: ", "", failover.namespace, failover.sameness_group)
-    refuse_if(key != "*" and key not in subsets, f"{here}: not a valid subset subset")
+    _reject_tenancy(f"{here}: ", "", failover.namespace, failover.sameness_group)
+    reject_if(key != "*" and key not in subsets, f"{here}: not a valid subset subset")
     targets, datacenters = failover.targets, failover.datacenters
     service, subset = failover.service, failover.service_subset
-    refuse_if(
+    reject_if(
         not (targets or datacenters or service or subset),
         f"{here}: one of Service, ServiceSubset, Namespace, Targets, SamenessGroup, or Datacenters is required",
     )
-    refuse_if(failover.policy.mode, f"{here}: Setting failover policies requires Consul Enterprise")
-    refuse_if(
+    reject_if(failover.policy.mode, f"{here}: Setting failover policies requires Consul Enterprise")
+    reject_if(
         subset and service in ("", name) and subset not in subsets,
         f"{here}: ServiceSubset {quoted(subset)} is not a valid subset of {quoted(service)}",
     )
     for given, field in ((datacenters, "Datacenters"), (subset, "ServiceSubset"), (service, "Service")):
-        refuse_if(targets and given, f"{here}: Targets cannot be set with {field}")
+        reject_if(targets and given, f"{here}: Targets cannot be set with {field}")
     for number, target in enumerate(targets):
         where = f"{here}.Targets[{number}]: "
-        _refuse_tenancy(where, target.partition, target.namespace)
+        _reject_tenancy(where, target.partition, target.namespace)
         own = target.service_subset
-        refuse_if(target.peer and own, f"{where}Peer cannot be set with ServiceSubset")
-        refuse_if(target.peer and target.datacenter, f"{where}Peer cannot be set with Datacenter")
-        refuse_if(
+        reject_if(target.peer and own, f"{where}Peer cannot be set with ServiceSubset")
+        reject_if(target.peer and target.datacenter, f"{where}Peer cannot be set with Datacenter")
+        reject_if(
             own and target.service in ("", name) and own not in subsets,
             f"{where}ServiceSubset {quoted(own)} is not a valid subset of {quoted(name)}",
         )
-    refuse_if("" in datacenters, f"{here}.Datacenters: found empty datacenter")
+    reject_if("" in datacenters, f"{here}.Datacenters: found empty datacenter")
 
 
 def _check_load_balancer(balancer: LoadBalancer) -> None:
     policy = balancer.policy
-    refuse_if(policy not in BALANCER_POLICIES, f"Bad LoadBalancer policy: {quoted(policy)} is not supported")
+    reject_if(policy not in BALANCER_POLICIES, f"Bad LoadBalancer policy: {quoted(policy)} is not supported")
     ring, least = balancer.ring_hash_config, balancer.least_request_config
     for needed, config, given in (
         ("ring_hash", "RingHashConfig", ring),
         ("least_request", "LeastRequestConfig", least),
     ):
-        refuse_if(
+        reject_if(
             policy != needed and given,
             f"Bad LoadBalancer configuration. {config} specified for incompatible load balancing policy "
             f"{quoted(policy)}",
         )
     hashes = balancer.hash_policies
-    refuse_if(
+    reject_if(
         hashes and policy not in ("ring_hash", "maglev"),
         f"Bad LoadBalancer configuration: HashPolicies specified for non-hash-based Policy: {quoted(policy)}",
     )
     for number, one in enumerate(hashes):
         here = f"Bad LoadBalancer HashPolicy[{number}]: "
         field, value = one.field, one.field_value
-        refuse_if(field not in _HASH_FIELDS, f"{here}{quoted(field)} is not a supported field")
+        reject_if(field not in _HASH_FIELDS, f"{here}{quoted(field)} is not a supported field")
         by_source = one.source_ip
-        refuse_if(
+        reject_if(
             by_source and field, f"{here}A single hash policy cannot hash both a source address and a {quoted(field)}"
         )
-        refuse_if(by_source and value, f"{here}A FieldValue cannot be specified when hashing SourceIP")
-        refuse_if(field and not value, f"{here}Field {quoted(field)} was specified without a FieldValue")
-        refuse_if(value and not field, f"{here}FieldValue requires a Field to apply to")
+        reject_if(by_source and value, f"{here}A FieldValue cannot be specified when hashing SourceIP")
+        reject_if(field and not value, f"{here}Field {quoted(field)} was specified without a FieldValue")
+        reject_if(value and not field, f"{here}FieldValue requires a Field to apply to")
         if cookie := one.cookie_config:
-            refuse_if(field != "cookie", f"{here}cookie_config provided for {quoted(field)}")
-            refuse_if(
+            reject_if(field != "cookie", f"{here}cookie_config provided for {quoted(field)}")
+            reject_if(
                 cookie.session and cookie.ttl_s,
                 f"{here}a session cookie cannot have an associated TTL",
             )
@@ -368,17 +368,17 @@ def _extension_problems(body: ServiceDefaults | ProxyDefaults) -> list[str]:
 def _check_proxy_defaults(body: ProxyDefaults) -> None:
     logs = body.access_logs
     kind, path = logs.type, logs.path
-    refuse_if(kind == "file" and not path, "path must be specified when using file type access logs")
-    refuse_if(kind not in ("", "stdout", "stderr", "file", "otlp"), f"invalid access log type: {kind}")
-    refuse_if(logs.json_format and logs.text_format, "cannot specify both access log JSONFormat and TextFormat")
-    refuse_if(kind != "file" and path, "path is only valid for file type access logs")
-    refuse_if(not _is_json(logs.json_format), "invalid access log json for JSON format: not valid JSON")
-    refuse_some(_extension_problems(body))
-    refuse_if(
+    reject_if(kind == "file" and not path, "path must be specified when using file type access logs")
+    reject_if(kind not in ("", "stdout", "stderr", "file", "otlp"), f"invalid access log type: {kind}")
+    reject_if(logs.json_format and logs.text_format, "cannot specify both access log JSONFormat and TextFormat")
+    reject_if(kind != "file" and path, "path is only valid for file type access logs")
+    reject_if(not _is_json(logs.json_format), "invalid access log json for JSON format: not valid JSON")
+    reject_problems(_extension_problems(body))
+    reject_if(
         body.failover_policy.mode not in ("", "sequential", "order-by-locality"),
         "Failover-policy mode must be one of '', 'sequential', or 'order-by-locality'",
     )
-    refuse_if(body.prioritize_by_locality.mode, "Prioritize-by-locality requires Consul Enterprise ")
+    reject_if(body.prioritize_by_locality.mode, "Prioritize-by-locality requires Consul Enterprise ")
 
 
 def _check_mesh(body: MeshEntry) -> None:
@@ -389,31 +389,31 @@ def _check_mesh(body: MeshEntry) -> None:
 def _check_exported(body: ExportedServices) -> None:
     for number, service in enumerate(body.services):
         here = f"Services[{number}]"
-        refuse_if(not service.name, f"{here}: service name cannot be empty")
+        reject_if(not service.name, f"{here}: service name cannot be empty")
         consumers = service.consumers
-        refuse_if(not consumers, f"{here}: must have at least one consumer")
+        reject_if(not consumers, f"{here}: must have at least one consumer")
         for position, consumer in enumerate(consumers):
             where = f"{here}.Consumers[{position}]: "
             given = _count(consumer.peer, consumer.partition, consumer.sameness_group)
-            refuse_if(given > 1, f"{where}must define at most one of Peer, Partition, or SamenessGroup")
-            refuse_if(consumer.sameness_group, f"{where}sameness-groups are an enterprise-only feature")
+            reject_if(given > 1, f"{where}must define at most one of Peer, Partition, or SamenessGroup")
+            reject_if(consumer.sameness_group, f"{where}sameness-groups are an enterprise-only feature")
             for name, plural in ((consumer.partition, "partitions"), (consumer.peer, "peers")):
-                refuse_if(name == "*", f"{where}exporting to all {plural} (wildcard) is not supported")
+                reject_if(name == "*", f"{where}exporting to all {plural} (wildcard) is not supported")
 
 
 def _check_jwt_provider(body: JwtProvider) -> None:
-    refuse_if(not body.json_web_key_set, "JSONWebKeySet is required")
+    reject_if(not body.json_web_key_set, "JSONWebKeySet is required")
     keys = body.json_web_key_set
-    refuse_if(_count(keys.local, keys.remote) != 1, "must specify exactly one of Local or Remote JSON Web key set")
+    reject_if(_count(keys.local, keys.remote) != 1, "must specify exactly one of Local or Remote JSON Web key set")
     if keys.remote:
         _check_remote_keys(keys.remote)
     else:
         local = keys.local
-        refuse_if(
+        reject_if(
             bool(local.jwks) == bool(local.filename),
             "must specify exactly one of String or filename for local keyset",
         )
-        refuse_if(not _is_base64(local.jwks), "JWKS must be valid base64 encoded string")
+        reject_if(not _is_base64(local.jwks), "JWKS must be valid base64 encoded string")
     problems: list[str] = []
     for location in body.locations:
         places = {"header": location.header, "query param": location.query_param, "cookie": location.cookie}
@@ -422,9 +422,9 @@ def _check_jwt_provider(body: JwtProvider) -> None:
             problems.append("must set exactly one of: JWT location header, query param or cookie")
         elif not places[given[0]].name:
             problems.append(f"JWT location {given[0]} name must be specified")
-    refuse_some(problems)
+    reject_problems(problems)
     forwarding = body.forwarding
-    refuse_if(body.forwarding and not forwarding.header_name, "Header name required for forwarding config")
+    reject_if(body.forwarding and not forwarding.header_name, "Header name required for forwarding config")
 
 
 def _is_json(text: str) -> bool:
@@ -445,27 +445,27 @@ def _is_base64(text: str) -> bool:
 
 def _check_remote_keys(remote: RemoteKeys) -> None:
     uri = remote.uri
-    refuse_if(not uri, "Remote JWKS URI is required")
-    refuse_if(
+    reject_if(not uri, "Remote JWKS URI is required")
+    reject_if(
         not re.match(r"/|[A-Za-z][A-Za-z0-9+.-]*:", uri),
         f"Remote JWKS URI is invalid: parse {quoted(uri)}: invalid URI for request, uri: {uri}",
     )
     back_off = remote.retry_policy.retry_policy_back_off
-    refuse_if(
+    reject_if(
         0 < back_off.max_interval_s < back_off.base_interval_s,
         "retry policy backoff's MaxInterval should be greater or equal to BaseInterval",
     )
     cluster = remote.jwks_cluster
     kind = cluster.discovery_type
-    refuse_if(kind not in _DISCOVERY_TYPES, f"unsupported jwks cluster discovery type: {quoted(kind)}")
+    reject_if(kind not in _DISCOVERY_TYPES, f"unsupported jwks cluster discovery type: {quoted(kind)}")
     if certificates := cluster.tls_certificates:
         trusted = certificates.trusted_ca
-        refuse_if(
+        reject_if(
             _count(certificates.provider, trusted) != 1,
             "must specify exactly one of: CaCertificateProviderInstance or TrustedCA for JKWS' TLSCertificates",
         )
         sources = _count(trusted.filename, trusted.environment_variable, trusted.inline_string, trusted.inline_bytes)
-        refuse_if(
+        reject_if(
             trusted and sources != 1,
             "must specify exactly one of: Filename, EnvironmentVariable, InlineString or InlineBytes for JWKS' "
             "TrustedCA",

@@ -21,7 +21,7 @@ from mesh.traffic.entries.gateways import (
     TerminatingEntry,
 )
 from mesh.traffic.entries.schema import Settings
-from mesh.traffic.rule_checks import check_tls_limits, is_domain_name, quoted, refuse_if, required_path
+from mesh.traffic.rule_checks import check_tls_limits, is_domain_name, quoted, reject_if, required_path
 
 _LISTENER_NAME = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
 _CERTIFICATE_KINDS = ("inline-certificate", "file-system-certificate", "Secret")
@@ -36,15 +36,15 @@ def _check_ingress(body: IngressEntry) -> None:
     for listener in body.listeners:
         port, protocol = int(listener.port), listener.protocol
         here = f"(listener on port {port})"
-        refuse_if(port in ports, f"port {port} declared on two listeners")
+        reject_if(port in ports, f"port {port} declared on two listeners")
         ports.add(port)
-        refuse_if(
+        reject_if(
             protocol != "tcp" and not is_http_like(protocol),
             f"protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol",
         )
         services = listener.services
-        refuse_if(not services, f"No service declared for listener with port {port}")
-        refuse_if(
+        reject_if(not services, f"No service declared for listener with port {port}")
+        reject_if(
             protocol == "tcp" and len(services) > 1,
             "Multiple services per listener are only supported for L7 protocols, 'http', 'grpc' and 'http2' " + here,
         )
@@ -54,11 +54,11 @@ def _check_ingress(body: IngressEntry) -> None:
         for service in services:
             _check_ingress_service(service, protocol, port)
             name = service.name
-            refuse_if(name in names, f"Service {name} cannot be added multiple times {here}")
+            reject_if(name in names, f"Service {name} cannot be added multiple times {here}")
             names.add(name)
             _check_sds(body.tls, listener, service, port)
             for host in service.hosts:
-                refuse_if(host in hosts, f"Hosts must be unique within a specific listener {here}")
+                reject_if(host in hosts, f"Hosts must be unique within a specific listener {here}")
                 hosts.add(host)
                 _check_host(host, tls=body.tls.enabled)
 
@@ -66,16 +66,16 @@ def _check_ingress(body: IngressEntry) -> None:
 def _check_ingress_service(service: IngressService, protocol: str, port: int) -> None:
     name, hosts, here = service.name, service.hosts, f"(listener on port {port})"
     for edits, spoken in ((service.request_headers, "request"), (service.response_headers, "response")):
-        refuse_if(
+        reject_if(
             protocol == "tcp" and (edits.add or edits.set or edits.remove),
             f"{spoken} headers only valid for http, http2 and grpc protocols "
             f"(service {quoted(name)} on listener on port {port})",
         )
     if protocol == "tcp":
-        refuse_if(name == "*", f"Wildcard service name is only valid for protocol = 'http' {here}")
-        refuse_if(hosts, f"Associating hosts to a service is not supported for the tcp protocol {here}")
-    refuse_if(not name, f"Service name cannot be blank {here}")
-    refuse_if(name == "*" and hosts, f"Associating hosts to a wildcard service is not supported {here}")
+        reject_if(name == "*", f"Wildcard service name is only valid for protocol = 'http' {here}")
+        reject_if(hosts, f"Associating hosts to a service is not supported for the tcp protocol {here}")
+    reject_if(not name, f"Service name cannot be blank {here}")
+    reject_if(name == "*" and hosts, f"Associating hosts to a wildcard service is not supported {here}")
 
 
 def _check_sds(gateway: IngressTls, listener: IngressListener, service: IngressService, port: int) -> None:
@@ -83,19 +83,19 @@ def _check_sds(gateway: IngressTls, listener: IngressListener, service: IngressS
     needed, here = "TLS.SDS.{} is required if {} is set", f"(listener on port {port})"
     levels = gateway.sds, listener.tls.sds, service.tls.sds
     outer, middle, inner = ((one.cluster_name, one.cert_resource) for one in levels)
-    refuse_if(outer[1] and not outer[0], needed.format("ClusterName", "CertResource"))
-    refuse_if(
+    reject_if(outer[1] and not outer[0], needed.format("ClusterName", "CertResource"))
+    reject_if(
         outer[0] and not outer[1] and not middle[1],
         f"{needed.format('CertResource', 'ClusterName')} for gateway {here}",
     )
-    refuse_if(middle[0] and not middle[1], f"{needed.format('CertResource', 'ClusterName')} for listener {here}")
-    refuse_if(middle[1] and not middle[0] and not outer[0], f"{needed.format('ClusterName', 'CertResource')} {here}")
+    reject_if(middle[0] and not middle[1], f"{needed.format('CertResource', 'ClusterName')} for listener {here}")
+    reject_if(middle[1] and not middle[0] and not outer[0], f"{needed.format('ClusterName', 'CertResource')} {here}")
     where = f"(service {quoted(service.name)} on listener on port {port})"
-    refuse_if(
+    reject_if(
         inner[1] and not service.hosts,
         f"A service specifying TLS.SDS.CertResource must have at least one item in Hosts {where}",
     )
-    refuse_if(
+    reject_if(
         inner[1] and not (inner[0] or middle[0] or outer[0]),
         f"{needed.format('ClusterName', 'CertResource')} {where}",
     )
@@ -103,13 +103,13 @@ def _check_sds(gateway: IngressTls, listener: IngressListener, service: IngressS
 
 def _check_host(host: str, *, tls: bool) -> None:
     if host == "*":
-        refuse_if(
+        reject_if(
             tls,
             "Host '*' is not allowed when TLS is enabled, all hosts must be valid DNS records to add as a DNSSAN",
         )
         return
-    refuse_if(not is_domain_name(host), f"Host {quoted(host)} must be a valid DNS hostname")
-    refuse_if(
+    reject_if(not is_domain_name(host), f"Host {quoted(host)} must be a valid DNS hostname")
+    reject_if(
         "*" in host.removeprefix("*."),
         f"Host {quoted(host)} is not valid, a wildcard specifier is only allowed as the leftmost label",
     )
@@ -119,11 +119,11 @@ def _check_terminating(body: TerminatingEntry) -> None:
     names: set[str] = set()
     for service in body.services:
         name = service.name
-        refuse_if(not name, "Service name cannot be blank.")
-        refuse_if(name in names, f"Service {quoted(name)} was specified more than once within a namespace")
+        reject_if(not name, "Service name cannot be blank.")
+        reject_if(name in names, f"Service {quoted(name)} was specified more than once within a namespace")
         names.add(name)
         files = service.cert_file, service.key_file, service.ca_file
-        refuse_if(
+        reject_if(
             any(files[:2]) and not all(files),
             f"Service {quoted(name)} must have a CertFile, CAFile, and KeyFile specified for TLS origination",
         )
@@ -131,23 +131,23 @@ def _check_terminating(body: TerminatingEntry) -> None:
 
 def _check_api_gateway(body: ApiGatewayEntry) -> None:
     listeners = body.listeners
-    refuse_if(not listeners, "api gateway must have at least one listener")
+    reject_if(not listeners, "api gateway must have at least one listener")
     check_tls_limits(body.tls)
     names: set[str] = set()
     for listener in listeners:
         name = listener.name
-        refuse_if(
+        reject_if(
             not _LISTENER_NAME.fullmatch(name),
             f"listener name {quoted(name)} is invalid, must be at least 1 character and contain only letters, numbers, "
             "or dashes",
         )
-        refuse_if(name in names, f"found multiple listeners with the name {quoted(name)}")
+        reject_if(name in names, f"found multiple listeners with the name {quoted(name)}")
         names.add(name)
     ports: dict[float, ApiListener] = {}
     for listener in listeners:
         other = ports.get(listener.port, listener)
         same = (other.hostname, other.protocol) == (listener.hostname, listener.protocol)
-        refuse_if(not same, f"listeners {quoted(other.name)} and {quoted(listener.name)} cannot be merged")
+        reject_if(not same, f"listeners {quoted(other.name)} and {quoted(listener.name)} cannot be merged")
         ports[listener.port] = listener
     for listener in listeners:
         _check_api_listener(listener)
@@ -155,25 +155,25 @@ def _check_api_gateway(body: ApiGatewayEntry) -> None:
 
 def _check_api_listener(listener: ApiListener) -> None:
     protocol, host, port = listener.protocol, listener.hostname, int(listener.port)
-    refuse_if(
+    reject_if(
         protocol != "tcp" and not is_http_like(protocol),
         f"unsupported listener protocol {quoted(protocol)}, must be one of 'tcp', 'http', 'http2', or 'grpc'",
     )
-    refuse_if(protocol == "tcp" and host, "hostname specification is not supported when using TCP")
-    refuse_if(not 1 <= port <= 65535, f"listener port {port} not in the range 1-65535")
-    refuse_if(
+    reject_if(protocol == "tcp" and host, "hostname specification is not supported when using TCP")
+    reject_if(not 1 <= port <= 65535, f"listener port {port} not in the range 1-65535")
+    reject_if(
         "*" in host.removeprefix("*."),
         f"host {quoted(host)} is not valid, a wildcard specifier is only allowed as the left-most label",
     )
     tls = listener.tls
     for certificate in tls.certificates:
         kind = certificate.kind
-        refuse_if(
+        reject_if(
             kind not in _CERTIFICATE_KINDS,
             f"unsupported certificate kind: {quoted(kind)}, must be 'inline-certificate' or 'file-system-certificate'"
             " or 'Secret'",
         )
-        refuse_if(not certificate.name, "certificate reference must have a name")
+        reject_if(not certificate.name, "certificate reference must have a name")
     check_tls_limits(tls)
 
 
@@ -181,16 +181,16 @@ def _check_parents(body: RouteEntry) -> None:
     seen: set[tuple[str, str, str]] = set()
     for parent in body.parents:
         kind = parent.kind
-        refuse_if(kind != "api-gateway", f"unsupported parent kind: {quoted(kind)}, must be 'api-gateway'")
+        reject_if(kind != "api-gateway", f"unsupported parent kind: {quoted(kind)}, must be 'api-gateway'")
         reference = kind, parent.name, parent.section_name
-        refuse_if(reference in seen, "route parents must be unique")
+        reject_if(reference in seen, "route parents must be unique")
         seen.add(reference)
 
 
 def _check_http_route(body: HttpRouteEntry) -> None:
     for host in body.hostnames:
-        refuse_if(not is_domain_name(host), f"host {quoted(host)} must be a valid DNS hostname")
-        refuse_if("*" in host, f"host {quoted(host)} must not be a wildcard")
+        reject_if(not is_domain_name(host), f"host {quoted(host)} must be a valid DNS hostname")
+        reject_if("*" in host, f"host {quoted(host)} must not be a wildcard")
     _check_parents(body)
     for number, rule in enumerate(body.rules):
         for position, match in enumerate(rule.matches):
@@ -202,23 +202,23 @@ def _check_http_route(body: HttpRouteEntry) -> None:
 
 def _check_route_match(match: RuleMatch) -> None:
     method, path = match.method, match.path
-    refuse_if(method and method not in METHODS, f"Method contains an invalid method {quoted(method)}")
+    reject_if(method and method not in METHODS, f"Method contains an invalid method {quoted(method)}")
     for field, conditions, kinds, known in (
         ("Query", match.query, ("exact", "present", "regex"), "present, exact, or regex"),
         ("Headers", match.headers, _HEADER_MATCHES, "present, exact, prefix, suffix, or regex"),
     ):
         for number, condition in enumerate(conditions):
-            refuse_if(not condition.name, f"{field}[{number}], missing required Name field")
+            reject_if(not condition.name, f"{field}[{number}], missing required Name field")
             wrong = condition.match not in kinds
-            refuse_if(wrong, f"{field}[{number}], match type should be one of {known}")
+            reject_if(wrong, f"{field}[{number}], match type should be one of {known}")
     kind = path.match
-    refuse_if(kind not in ("exact", "prefix", "regex"), "Path, match type should be one of exact, prefix, or regex")
+    reject_if(kind not in ("exact", "prefix", "regex"), "Path, match type should be one of exact, prefix, or regex")
     if kind != "regex":
         required_path(path.value, f"Path, {kind} type match")
 
 
 def _check_tcp_route(body: TcpRouteEntry) -> None:
-    refuse_if(len(body.services) > 1, "tcp-route currently only supports one service")
+    reject_if(len(body.services) > 1, "tcp-route currently only supports one service")
     _check_parents(body)
 
 

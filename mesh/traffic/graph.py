@@ -207,7 +207,7 @@ class _Compiler:
 
     def compile(self) -> Graph:
         start = self._router() or self._next(self._service)
-        self._refuse_circles(start)
+        self._reject_cycles(start)
         self._flatten()
         self._drop_unreachable(start)
         branching = any(isinstance(node, Node) for node in self._nodes.values())
@@ -448,7 +448,7 @@ class _Compiler:
 
     # -- the whole
 
-    def _refuse_circles(self, start: str) -> None:
+    def _reject_cycles(self, start: str) -> None:
         path: list[str] = []
         sound: set[str] = set()
 

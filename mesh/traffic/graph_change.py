@@ -18,7 +18,7 @@ from mesh.traffic.entries.security import ExportedServices
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import Graph, Resolver, compile_graph, concerned_services, protocol_of, related_services
 from mesh.traffic.neutral import SERVICE_TRAFFIC
-from mesh.traffic.rule_checks import refuse_if
+from mesh.traffic.rule_checks import reject_if
 from mesh.traffic.service_resources import parse_service, parse_target
 
 Key = tuple[str, str]  # kind and name
@@ -64,7 +64,7 @@ def check_effects(
         protocol = protocol_of(service, after)
         problem = f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
         with concerning(service):
-            refuse_if(not is_http_like(protocol), problem)
+            reject_if(not is_http_like(protocol), problem)
 
 
 def _routed(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, frozenset[str]]:
@@ -177,11 +177,11 @@ class _Change:
         for name in sorted(concerned_services(service, self._entries)):
             body = ServiceResolver.of(self._entries.get(("service-resolver", name)))
             redirect, here = body.redirect, f'peer exported service "{service}" contains'
-            refuse_if(redirect.datacenter, f"{here} cross-datacenter resolver redirect")
-            refuse_if(redirect.peer, f"{here} cross-peer resolver redirect")
+            reject_if(redirect.datacenter, f"{here} cross-datacenter resolver redirect")
+            reject_if(redirect.peer, f"{here} cross-peer resolver redirect")
             for failover in body.failover.values():
                 elsewhere = any(target.datacenter for target in failover.targets)
-                refuse_if(failover.datacenters or elsewhere, f"{here} cross-datacenter failover")
+                reject_if(failover.datacenters or elsewhere, f"{here} cross-datacenter failover")
 
     def _check_exported_targets(self, graph: Graph) -> None:
         """Raise ConfigError if the change routes an exported TCP service to a service that it did not use before.
@@ -193,7 +193,7 @@ class _Change:
         before = compile_graph(graph.service, self._before, datacenter=self._datacenter)
         known = {target.service for target in before.targets.values()}
         for key, target in sorted(graph.targets.items()):
-            refuse_if(
+            reject_if(
                 target.service not in known,
                 f'peer exported service "{graph.service}" uses protocol="{graph.protocol}" and cannot introduce new '
                 f'discovery chain targets like "{key}"',
@@ -269,7 +269,7 @@ def _check_policies(chain: Chain, future_targets: Set[str]) -> None:
     """
     known = [target.name for target in (chain.target, *chain.targets)]
     for name in chain.policies:
-        refuse_if(
+        reject_if(
             name not in map(fold, known) and name not in future_targets,
             f"{SERVICE_TRAFFIC} {chain.service}: no route uses the policy target {name!r}; the targets are "
             f"{', '.join(known)}",

@@ -23,13 +23,13 @@ _CIPHER_SUITES = frozenset(
 )
 
 
-def refuse_if(wrong: object, problem: str, path: str = "") -> None:
+def reject_if(wrong: object, problem: str, path: str = "") -> None:
     """Raise ConfigError with the message `problem` if `wrong` is true. `path` is the key path of the invalid value."""
     if wrong:
         raise InvalidField(path, problem) if path else ConfigError(problem)
 
 
-def refuse_some(problems: Sequence[str]) -> None:
+def reject_problems(problems: Sequence[str]) -> None:
     """Raise one ConfigError that lists all `problems`, if there are any."""
     if problems:
         raise ConfigError(listed(problems))
@@ -42,7 +42,7 @@ def quoted(text: str) -> str:
 
 def required_path(path: str, where: str) -> None:
     """Raise ConfigError unless the path starts with a slash."""
-    refuse_if(not path.startswith("/"), f"{where} doesn't start with '/': {quoted(path)}")
+    reject_if(not path.startswith("/"), f"{where} doesn't start with '/': {quoted(path)}")
 
 
 def is_domain_name(text: str) -> bool:
@@ -59,18 +59,18 @@ def check_tls_limits(tls: DirectionTls | GatewayTlsSettings | ApiListenerTls, wh
     low, high, suites = tls.min_version, tls.max_version, tls.cipher_suites
     known = ("TLS_AUTO", *_VERSIONS)
     for version in (low, high):
-        refuse_if(
+        reject_if(
             version and version not in known,
             f"{where}no matching TLS version found for {version}, please specify one of [{', '.join(known)}]",
         )
-    refuse_if(
+    reject_if(
         low in _VERSIONS and high in _VERSIONS and high < low,
         f"{where}configuring max version {high} less than the configured min version {low} is invalid",
     )
-    refuse_if(
+    reject_if(
         suites and low not in _VERSIONS_WITH_SUITES,
         f"{where}configuring CipherSuites is only applicable to connections negotiated with TLS 1.2 or earlier, "
         f"TLSMinVersion is set to {low}",
     )
     unknown = ",".join(suite for suite in suites if suite not in _CIPHER_SUITES)
-    refuse_if(unknown, f"{where}no matching Envoy TLS cipher suite found for {unknown}")
+    reject_if(unknown, f"{where}no matching Envoy TLS cipher suite found for {unknown}")

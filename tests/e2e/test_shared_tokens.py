@@ -98,10 +98,10 @@ def test_the_secondary_reports_its_replication_source(agents):
 def test_tokens_work_while_the_primary_is_down(agents):
     here, there, client = agents
     local = json.loads(mesh(client, "acl", "token", "create", "-local", "-service-identity=web", "-format=json"))
-    refusal = b'Permission denied: This is a local token in datacenter "dc2"'
+    rejection = b'Permission denied: This is a local token in datacenter "dc2"'
     assert status(client, "/v1/catalog/services?dc=dc1", local["SecretID"]) == 200
     code, text = asked(client, "/v1/kv/a?dc=dc1", local["SecretID"], "PUT")
-    assert (code, text.startswith(refusal)) == (403, True)
+    assert (code, text.startswith(rejection)) == (403, True)
     here.kill()
     for agent in (there, client):
         assert status(agent, "/v1/kv/a", ADMIN, "PUT") == 200

@@ -60,9 +60,9 @@ def test_envoy_and_mesh_respond_alike_to_jwts(tmp_path):
             theirs = response.status, response.read(), response.getheader("www-authenticate")
             connection.close()
             request = RequestHead(b"GET", b"/a", None, b"api", ((b"authorization", header),))
-            refusal = callers.identify(request, now_s).refusal
+            rejection = callers.identify(request, now_s).refusal
             ours = 200, b"", None
-            if refusal is not None:
-                reply = bad_token(refusal.status, str(refusal), request)
+            if rejection is not None:
+                reply = bad_token(rejection.status, str(rejection), request)
                 ours = reply.status, reply.body, dict(reply.headers)[b"www-authenticate"].decode()
             assert ours == theirs, name

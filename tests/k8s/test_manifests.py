@@ -127,8 +127,8 @@ def test_applying_the_manifests_gives_a_hardened_mesh_where_an_intention_allows_
     mesh("intention", "delete", "web", "api")
     eventually(call, refused)
     allow_calls()
-    refusal = kubectl("exec", "deploy/web", "--container=mesh", "--", "mesh", "kv", "put", "a", "b", fails=True)
-    assert "Permission denied: anonymous token lacks permission 'key:write'" in refusal
+    rejection = kubectl("exec", "deploy/web", "--container=mesh", "--", "mesh", "kv", "put", "a", "b", fails=True)
+    assert "Permission denied: anonymous token lacks permission 'key:write'" in rejection
 
 
 def of_secret(name):

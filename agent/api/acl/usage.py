@@ -80,12 +80,12 @@ class AclUsageApi(StateFamily):
         answer=AclUsage,
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:
-        accessor, only_refused = request.params.get("accessor"), request.params.flag("refused")
+        accessor, only_denied = request.params.get("accessor"), request.params.flag("refused")
         notes = await self._notes(request.token)
         rules = (await self._agents_own.read(ListIntentions(), ReadOptions())).value
         result: AclUsage = {
             "Uses": [
-                _shape(note) for note in notes if accessor in ("", note.accessor) and (note.refused or not only_refused)
+                _shape(note) for note in notes if accessor in ("", note.accessor) and (note.refused or not only_denied)
             ],
             "CallsWithoutIntention": _undecided(await self._edges(SINCE_S), rules),
         }

@@ -125,7 +125,7 @@ class KvApi(StateFamily):
     def _put(self, request: ApiRequest) -> Reply:
         params, key = request.params, request.captures["key"]
         _require_key(key)
-        _refuse_conflict(request, "cas", "acquire", "release")
+        _reject_conflicting_flags(request, "cas", "acquire", "release")
         _check_key(key)
         flags = _number(request, "flags") or 0
         command: KvSet | KvLock | KvUnlock
@@ -146,7 +146,7 @@ class KvApi(StateFamily):
     )
     def _delete(self, request: ApiRequest) -> Reply:
         params, key = request.params, request.captures["key"]
-        _refuse_conflict(request, "recurse", "cas")
+        _reject_conflicting_flags(request, "recurse", "cas")
         if params.has("recurse"):
             command = KvDelete(key=key, recurse=True)
         else:
@@ -228,7 +228,7 @@ def _require_key(key: str) -> None:
         raise InvalidRequest("Missing key name")
 
 
-def _refuse_conflict(request: ApiRequest, *names: str) -> None:
+def _reject_conflicting_flags(request: ApiRequest, *names: str) -> None:
     if len([name for name in names if request.params.has(name)]) > 1:
         raise InvalidRequest(f"Conflicting flags: {request.params.encoded()}")
 

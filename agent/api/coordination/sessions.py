@@ -6,7 +6,7 @@ from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import session_shape
-from agent.definitions.fields import refuse_tenancy
+from agent.definitions.fields import reject_tenancy
 from agent.http.permission import Precheck, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.strict_json import Fields
@@ -127,7 +127,7 @@ def _session(fields: Fields, session_id: str, own_node: str, ttl_s_min: float) -
     `ttl_s_min` is the shortest allowed TTL in seconds. For an invalid body, raise MalformedJson, InvalidRequest or
     Refused, with Consul's messages.
     """
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     behavior = fields.text("Behavior") or "release"
     if behavior not in get_args(SessionBehavior):
         raise Refused(f"Invalid Behavior setting '{behavior}'")

@@ -12,7 +12,7 @@ from agent.api.common.family import StateFamily
 from agent.api.common.shapes import check_shape, kv_shape, node_service_shape, node_shape
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import check_row, node_row, service_row, with_upstream_types
-from agent.definitions.fields import refuse_tenancy
+from agent.definitions.fields import reject_tenancy
 from agent.http.body_types import Schema, describe_body
 from agent.http.large_body import enclosed, json_list
 from agent.http.permission import by_servers
@@ -233,7 +233,7 @@ def _operation(item: object, datacenter: str) -> Operation:
 
 
 def _kv_operation(fields: Fields) -> KvOperation:
-    refuse_tenancy(fields)
+    reject_tenancy(fields)
     try:
         value = base64.b64decode(fields.text("Value"), validate=True)
     except ValueError as error:

@@ -10,7 +10,7 @@ from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.shapes import prepared_query_shape, service_health_shape
 from agent.api.query_descriptions import FLAG
-from agent.definitions.fields import refuse_tenancy
+from agent.definitions.fields import reject_tenancy
 from agent.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.error_texts import query_rejection
@@ -252,7 +252,7 @@ def query_definition(body: object) -> PreparedQuery:
     """Parse a prepared query from a request body. Raises MalformedJson, InvalidRequest, Refused."""
     fields = Fields(body, _FIELDS)
     service = Fields(fields.raw("Service"), _SERVICE, where="Service")
-    refuse_tenancy(service)
+    reject_tenancy(service)
     for name in ("Peer", "SamenessGroup"):
         if service.text(name):
             raise InvalidRequest(f"Service.{name} is not supported; name peers in Service.Failover.Targets")

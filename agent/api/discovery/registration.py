@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from agent.config.checks import meta_problem
 from agent.definitions import is_unspecified, proxy_definition, service_problems
-from agent.definitions.fields import locality, ports, refuse_tenancy, tagged_addresses
+from agent.definitions.fields import locality, ports, reject_tenancy, tagged_addresses
 from agent.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest, Refused, listed
 from mesh.model.catalog import Node, Proxy, Service, ServiceKind, Weights
@@ -57,7 +57,7 @@ def register_command(body: object, datacenter: str) -> tuple[Register, str]:
     """
     fields = Fields(body, REGISTER_FIELDS)
     datacenter = fields.text("Datacenter") or datacenter
-    _refuse_peers_and_tenancy(fields)
+    _reject_peers_and_tenancy(fields)
     node_name, address = fields.text("Node"), fields.text("Address")
     skip_node_update = fields.boolean("SkipNodeUpdate")
     if not node_name:
@@ -103,7 +103,7 @@ def deregister_command(body: object, datacenter: str) -> tuple[Deregister, str]:
     Raise MalformedJson, InvalidRequest or Refused if the body is invalid.
     """
     fields = Fields(body, DEREGISTER_FIELDS)
-    _refuse_peers_and_tenancy(fields)
+    _reject_peers_and_tenancy(fields)
     if not fields.text("Node"):
         raise Refused("Must provide node")
     command = Deregister(fields.text("Node"), fields.text("ServiceID"), fields.text("CheckID"))
@@ -113,7 +113,7 @@ def deregister_command(body: object, datacenter: str) -> tuple[Deregister, str]:
 def node_row(value: object, datacenter: str) -> Node:
     """Parse a node in a transaction, including its ModifyIndex. Raises MalformedJson, InvalidRequest, Refused."""
     fields = Fields(value, _NODE, where="Node")
-    _refuse_peers_and_tenancy(fields)
+    _reject_peers_and_tenancy(fields)
     return Node(
         node=fields.text("Node"),
         address=fields.text("Address"),
@@ -142,14 +142,14 @@ def _modify_index(fields: Fields) -> int:
     return fields.integer("ModifyIndex", low=0, high=_UINT64_MAX)
 
 
-def _refuse_peers_and_tenancy(fields: Fields) -> None:
-    refuse_tenancy(fields)
+def _reject_peers_and_tenancy(fields: Fields) -> None:
+    reject_tenancy(fields)
     if fields.text("PeerName"):
         raise Refused("cannot register requests with PeerName in them")
 
 
 def _service(fields: Fields) -> Service:
-    _refuse_peers_and_tenancy(fields)
+    _reject_peers_and_tenancy(fields)
     name = fields.text("Service")
     port, several = ports(fields)
     connect = Fields(fields.raw("Connect"), ("Native", "SidecarService", "PeerMeta"), where="Service.Connect")
@@ -203,7 +203,7 @@ def _require_service(service: Service, node_name: str) -> None:
 
 
 def _check(fields: Fields, node_name: str, service: Service | None) -> Check:
-    _refuse_peers_and_tenancy(fields)
+    _reject_peers_and_tenancy(fields)
     name = fields.text("Name")
     check_id = fields.text("CheckID") or name
     definition = _definition(fields.raw("Definition")) if fields.mapping("Definition") else None

@@ -18,7 +18,7 @@ from mesh.http.head import RequestHead
 
 _DONE = 200
 _SECRET_CHARS_MIN = 32  # shorter secrets could be ordinary words, so paths are not searched for them
-_REFUSALS = (401, 403)
+_DENIAL_STATUSES = (401, 403)
 
 
 class AuditLog:
@@ -51,7 +51,7 @@ class AuditLog:
         """
         rights = self._judge.known(Principal(token or self._judge.default_token()))
         headers = dict(head.headers)
-        refused = response.status in _REFUSALS or (CODE_HEADER, Code.PERMISSION_DENIED) in response.headers
+        denied = response.status in _DENIAL_STATUSES or (CODE_HEADER, Code.PERMISSION_DENIED) in response.headers
         path = head.path.decode("utf-8", "backslashreplace")
         if len(token) >= _SECRET_CHARS_MIN:
             path = path.replace(token, HIDDEN)
@@ -68,7 +68,7 @@ class AuditLog:
                 "host": head.authority.decode("latin-1"),
             },
             "response": {"status": str(response.status)},
-            "allowed": not refused,
+            "allowed": not denied,
             "stage": "OperationComplete",
         }
         line = self._line("audit", payload)

@@ -53,18 +53,18 @@ def _note(use: dict[str, Json]) -> Note:
 def _overview(uses: list[dict[str, Json]], calls: list[dict[str, Json]]) -> None:
     counts: dict[str, tuple[int, int]] = {}
     for use in uses:
-        allowed, refused = counts.get(str(use["AccessorID"]), (0, 0))
+        allowed, denied = counts.get(str(use["AccessorID"]), (0, 0))
         number = int(str(use["Count"]))
-        counts[str(use["AccessorID"])] = (allowed, refused + number) if use["Refused"] else (allowed + number, refused)
+        counts[str(use["AccessorID"])] = (allowed, denied + number) if use["Refused"] else (allowed + number, denied)
     if not counts and not calls:
         click.echo("No usage is recorded. Usage is recorded only in warn mode: mesh acl mode warn")
-    for accessor, (allowed, refused) in sorted(counts.items()):
+    for accessor, (allowed, denied) in sorted(counts.items()):
         name = ANONYMOUS if accessor == ANONYMOUS_ACCESSOR else accessor
         if accessor == UNKNOWN:
-            click.echo(f"{refused} permission checks with unknown tokens would be denied")
+            click.echo(f"{denied} permission checks with unknown tokens would be denied")
             continue
-        what = f"{refused} would be denied: mesh acl suggest {name}" if refused else "none would be denied"
-        click.echo(f"{name}: {allowed + refused} uses, {what}")
+        what = f"{denied} would be denied: mesh acl suggest {name}" if denied else "none would be denied"
+        click.echo(f"{name}: {allowed + denied} uses, {what}")
     for call in calls:
         click.echo(
             f"{call['Source']} calls {call['Destination']} without a matching intention: mesh intention "

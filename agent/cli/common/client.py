@@ -175,7 +175,7 @@ class Api:
         try:
             return self._client.call(method, path, body, params, accept=accept)
         except ApiError as error:
-            raise self._refused(error, path) from None
+            raise self._error_for(error, path) from None
         except Unreachable as error:
             text = f"{method} {path} at {self._shown} failed: {_reason(error)}. Is that the port of its HTTP API?"
             if isinstance(error.__cause__, httpx.TimeoutException):
@@ -211,7 +211,7 @@ class Api:
             "-dev`, or set its address with -http-addr or MESH_HTTP_ADDR."
         )
 
-    def _refused(self, error: ApiError, path: str) -> CallFailed:
+    def _error_for(self, error: ApiError, path: str) -> CallFailed:
         response, code = error.body or path, error.code
         hint = _HINTS.get(code, "")
         if path.startswith("/v1/agent/") and code in (Code.NO_SERVERS, Code.ACL_MODE_UNKNOWN):
@@ -248,7 +248,7 @@ class Api:
             with self._client.stream("GET", path, None, params, timeout=timeout) as response:
                 yield from filter(None, response.iter_lines())
         except ApiError as error:
-            raise self._refused(error, path) from None
+            raise self._error_for(error, path) from None
         except Unreachable as error:
             text = f"the connection to the agent at {self._shown} ended: {_reason(error)}"
             raise self._unreachable(error, text) from error

@@ -178,9 +178,9 @@ class Demo:
         await self._wait("every agent to have a certificate", self._is_certified)
         await self._write("server-1", TLS, body={"Required": True})
         self._note("agents need a certificate, and their callers need an ACL token")
-        refused = await self._visitor.put(self._agents["client-2"].address + "/v1/kv/demo/closed")
-        self._note(f"write without a token: client-2 returned {refused.status_code}")
-        if refused.status_code != 403:
+        denied = await self._visitor.put(self._agents["client-2"].address + "/v1/kv/demo/closed")
+        self._note(f"write without a token: client-2 returned {denied.status_code}")
+        if denied.status_code != 403:
             raise DemoFailed("a write without an ACL token was not denied")
 
         self._say("Starting web and two instances of api, registering them over HTTP")
@@ -233,7 +233,7 @@ class Demo:
         path = "/v1/connect/intentions/exact"
         await self._write("server-1", path, params, {"SourceType": "consul", "Action": "deny"})
         start = trio.current_time()
-        await self._wait("the intention to deny requests", self._web_refused)
+        await self._wait("the intention to deny requests", self._is_web_denied)
         status, text = await self._call_web()
         self._note(f"denied after {_milliseconds(start)}: api's sidecar returned {status} {text!r}")
         self._say("Removing the intention")
@@ -336,7 +336,7 @@ class Demo:
     async def _web_works(self) -> bool:
         return await self._always(200)
 
-    async def _web_refused(self) -> bool:
+    async def _is_web_denied(self) -> bool:
         return await self._always(403)
 
     async def _always(self, status: int) -> bool:

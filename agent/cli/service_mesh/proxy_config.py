@@ -90,14 +90,14 @@ def _remarks(workers: Sequence[Row], problems: Json) -> list[str]:
     """
     said: dict[str, None] = {}
     for worker in workers:
-        refused = worker.get("Refused")
-        if isinstance(refused, dict):
-            at_s = refused.get("AtS")
+        rejected = worker.get("Refused")
+        if isinstance(rejected, dict):
+            at_s = rejected.get("AtS")
             when = _local(at_s) if isinstance(at_s, int | float) else "?"
             said[
                 (
                     f"Worker {worker.get('Pid')} serves version {worker.get('Version')}; it rejected version "
-                    f"{refused.get('Version')} at {when}: {refused.get('Reason')}"
+                    f"{rejected.get('Version')} at {when}: {rejected.get('Reason')}"
                 )
             ] = None
         own = worker.get("Problems")

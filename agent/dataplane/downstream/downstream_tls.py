@@ -22,7 +22,7 @@ from mesh.proxyconfig.listener import ListenerConfig
 
 _LOG = logging.getLogger("mesh.dataplane")
 
-REFUSALS_LOGGED_MAX: Final = 100  # distinct reasons per listener
+REJECTIONS_LOGGED_MAX: Final = 100  # distinct reasons per listener
 LOST_ROOT_S: Final = 60.0  # longer than a handshake may take, and than the grace period of revoked requests
 
 # Starts to serve a connection: with a TLS handshake, or in plaintext if the context is None.
@@ -181,7 +181,7 @@ class MeshTls(DownstreamTls):
 
     def _reject(self, peer: str, reason: str) -> None:
         self._metrics.tls_failed(CLIENT_CERTIFICATE)
-        if reason not in self._logged_reasons and len(self._logged_reasons) < REFUSALS_LOGGED_MAX:
+        if reason not in self._logged_reasons and len(self._logged_reasons) < REJECTIONS_LOGGED_MAX:
             self._logged_reasons.add(reason)
             _LOG.warning("the sidecar rejected an inbound TLS connection from %s: %s", peer, reason)
 

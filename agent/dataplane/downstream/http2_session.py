@@ -390,9 +390,9 @@ class Http2Session(Session):
             self.frames.refuse_more()
             self.link.flush_soon()
             reactor = self.accepted.reactor
-            reactor.call_at(reactor.now + LAST_REQUESTS_S, self._refuse_now)
+            reactor.call_at(reactor.now + LAST_REQUESTS_S, self._send_final_goaway)
 
-    def _refuse_now(self) -> None:
+    def _send_final_goaway(self) -> None:
         accepted = self.accepted
         if accepted.closed or accepted.closing:
             return

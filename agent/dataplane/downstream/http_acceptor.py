@@ -28,7 +28,7 @@ from mesh.http.events import Rejected
 from mesh.http.head import Headers, RequestHead
 from mesh.http.path import DEFAULT_POLICY
 from mesh.http.receiver import HEAD_BYTES_MAX
-from mesh.proxy.access_log.connection import refused_input
+from mesh.proxy.access_log.connection import rejected_input_entry
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.http_exchange import Exchange, Plan
 from mesh.proxy.interfaces import Caller, Timer
@@ -285,7 +285,9 @@ class HttpAcceptor(BaseAcceptor):
         self.metrics.requests += 1
         self.metrics.classes[rejected.status // 100] += 1
         self.metrics.flagged("DPE")
-        self.stats.log_connection(refused_input(accepted, self, self.reactor.now, rejected.status, rejected.body))
+        self.stats.log_connection(
+            rejected_input_entry(accepted, self, self.reactor.now, rejected.status, rejected.body)
+        )
 
     def received_other_protocol(self) -> None:
         """Count and log a connection whose data is not HTTP. `refused` is called for it too."""

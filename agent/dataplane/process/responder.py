@@ -63,7 +63,7 @@ class Responder:
         self._shutdown = shutdown
         self._code = worker_code()
         self._started_at = trio.current_time()
-        self._refused: Refusal | None = None  # the last rejected configuration
+        self._rejected: Refusal | None = None  # the last rejected configuration
 
     def respond(self, request: SimpleRequest) -> Reply:
         """Execute a request that needs no sockets and no waiting, and return its reply."""
@@ -82,7 +82,7 @@ class Responder:
                 lived_s = trio.current_time() - self._started_at
                 return CountReply(Shown(lived_s, self._tables.counted(), self._tables.usage.external.rows))
             case Describe(service=service, towards=towards):
-                return DescribeReply(self._tables.describe(service, self._refused, towards))
+                return DescribeReply(self._tables.describe(service, self._rejected, towards))
             case Tap(key=key, wanted=wanted):
                 try:
                     return TapReply(*self._tables.taps.take(key, wanted))
@@ -113,7 +113,7 @@ class Responder:
     def _reconfigure(self, change: ConfigChange) -> Ack | Nack:
         current = self._tables.config
         if change.base != current.version:
-            return self._refuse(
+            return self._reject(
                 change.version,
                 f"the change is based on version {change.base}, but version {current.version} is in effect",
             )
@@ -131,15 +131,15 @@ class Responder:
                 config.version,
                 error,
             )
-            return self._refuse(config.version, str(error))
+            return self._reject(config.version, str(error))
         except Exception as error:
             # A bug. Crashing would interrupt all traffic, and again after each restart.
             _LOG.exception("configuration %d could not be applied", config.version)
-            return self._refuse(config.version, f"internal error: {error!r}; see the worker's log")
+            return self._reject(config.version, f"internal error: {error!r}; see the worker's log")
         return Ack(config.version)
 
-    def _refuse(self, version: int, reason: str) -> Nack:
-        self._refused = Refusal(version, reason, time.time())
+    def _reject(self, version: int, reason: str) -> Nack:
+        self._rejected = Refusal(version, reason, time.time())
         return Nack(version, reason)
 
     async def statistics(self) -> StatsReply:

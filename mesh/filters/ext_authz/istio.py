@@ -17,7 +17,7 @@ from mesh.filters.ext_authz import (
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import compile_edits
 from mesh.resources.names import is_external_host, service_of
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Remark, Shape, judge
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Remark, Shape, Unsupported, judge
 from mesh.traffic.fields import Table
 
 _HTTP, _GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
@@ -46,12 +46,12 @@ _COMMON: Final[dict[str, Shape]] = {
         required=("maxRequestBytes",),
         essential=("*",),
     ),
-    "clearRouteCache": Refused("routes always see the provider's changes; remove this field", harmless=(True,)),
+    "clearRouteCache": Unsupported("routes always see the provider's changes; remove this field", harmless=(True,)),
 }
 _OF_HTTP: Final[dict[str, Shape]] = {
     "pathPrefix": _TEXT,
     "includeAdditionalHeadersInCheck": ByName(_TEXT),
-    "includeHeadersInCheck": Refused("this field is deprecated; use `includeRequestHeadersInCheck`"),
+    "includeHeadersInCheck": Unsupported("this field is deprecated; use `includeRequestHeadersInCheck`"),
     **dict.fromkeys(_HEADER_LISTS, Many(_TEXT)),
 }
 

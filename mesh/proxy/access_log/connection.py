@@ -51,7 +51,7 @@ class LoggedConnection(msgspec.Struct, frozen=True):
         return self.hosts_tried[-1] if self.hosts_tried else ""
 
 
-def refused_input(caller: object, dispatcher: object, now: float, status: int, body: bytes) -> LoggedConnection:
+def rejected_input_entry(caller: object, dispatcher: object, now: float, status: int, body: bytes) -> LoggedConnection:
     """Return the log entry for unparsable input that was rejected with `status` and `body`."""
     return LoggedConnection(
         caller=caller,

@@ -79,7 +79,7 @@ _COMPILERS: dict[str, _Compiler] = {
     "UPSTREAM_FILTER_STATE": _UNSET,
 }  # fmt: skip
 
-_REFUSED = {"CEL": "CEL expressions are not supported", "SECRET": "secrets do not belong in a log",
+_UNSUPPORTED = {"CEL": "CEL expressions are not supported", "SECRET": "secrets do not belong in a log",
             "FILE_CONTENT": "reading files is not supported"}  # fmt: skip
 
 
@@ -95,8 +95,8 @@ class _Coalesce(msgspec.Struct):
 
 def compile_operator(name: str, argument: str, length_max: int | None, surroundings: Surroundings) -> Reader:
     """Return the reader for `%name(argument):length_max%`. Raises ConfigError naming the operator."""
-    if name in _REFUSED:
-        raise ConfigError(f"%{name}%: {_REFUSED[name]}")
+    if name in _UNSUPPORTED:
+        raise ConfigError(f"%{name}%: {_UNSUPPORTED[name]}")
     match name:
         case "COALESCE":
             read = _coalesce(argument, surroundings)

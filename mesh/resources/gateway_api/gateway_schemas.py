@@ -6,7 +6,7 @@ Every field is essential: a listener or a grant that has lost a part could admit
 from typing import Final
 
 from mesh.resources.gateway_api.parents import GATEWAY, GROUP
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
 
 TEXT, PORT = Leaf("text"), Leaf("port")
 NAMESPACE: Final = "Namespace"
@@ -49,13 +49,13 @@ _LISTENER = _object(
     allowedRoutes=_object(
         namespaces=_namespaces("Same", "All", "Selector"), kinds=_list(_object("kind", group=TEXT, kind=TEXT))
     ),
-    filters=Refused("listener filters are not supported; use an AuthorizationPolicy that targets the Gateway"),
+    filters=Unsupported("listener filters are not supported; use an AuthorizationPolicy that targets the Gateway"),
 )
 _CLIENT_VALIDATION = _object(
     validation=_object(
         "caCertificateRefs",
         caCertificateRefs=_list(_object("kind", "name", **_REFERENCE.fields)),
-        mode=Refused(
+        mode=Unsupported(
             "`AllowInsecureFallback` is not supported, because a gateway verifies every certificate that it requests; "
             "use `AllowValidOnly`, or remove `validation` to accept all clients",
             harmless=("AllowValidOnly",),
@@ -77,22 +77,22 @@ GATEWAY_SPEC = _object(
             default=_CLIENT_VALIDATION,
             perPort=_list(_object("port", "tls", port=PORT, tls=_CLIENT_VALIDATION)),
         ),
-        backend=Refused("set the client certificate for an external backend in the `tls` of its DestinationRule"),
+        backend=Unsupported("set the client certificate for an external backend in the `tls` of its DestinationRule"),
     ),
     infrastructure=_object(
         labels=Noted(ByName(TEXT), _NOT_DEPLOYED, waits=True),
         annotations=Noted(ByName(TEXT), _NOT_DEPLOYED, waits=True),
         parametersRef=_object("kind", "name", group=TEXT, kind=TEXT, name=TEXT),
     ),
-    defaultScope=Refused("default gateways are not supported; name the Gateway in each route", harmless=("None",)),
+    defaultScope=Unsupported("default gateways are not supported; name the Gateway in each route", harmless=("None",)),
 )
 LISTENER_SET_SPEC = _object(
     "parentRef",
     "listeners",
     parentRef=_object(
         "name",
-        group=Refused(f"the parent must be a Gateway of the group {GROUP}", harmless=(GROUP,)),
-        kind=Refused("the parent must be a Gateway", harmless=(GATEWAY,)),
+        group=Unsupported(f"the parent must be a Gateway of the group {GROUP}", harmless=(GROUP,)),
+        kind=Unsupported("the parent must be a Gateway", harmless=(GATEWAY,)),
         name=TEXT,
         namespace=TEXT,
     ),

@@ -2,7 +2,7 @@
 
 from mesh.filters.ext_authz.gateway_api import filter_schema
 from mesh.resources.gateway_api.parents import GATEWAY, LISTENER_SET
-from mesh.resources.schema import Fields, Leaf, Many, Noted, Refused, Shape
+from mesh.resources.schema import Fields, Leaf, Many, Noted, Shape, Unsupported
 
 TEXT, REGEX, DURATION, PORT, FLAG = (Leaf(kind) for kind in ("text", "regex", "duration", "port", "flag"))
 _WEIGHT = Leaf("integer", most=1_000_000)
@@ -73,12 +73,12 @@ _RULE_ONLY = "a backend can only have header modifiers; move this filter to the 
 _HEADER_FILTERS: dict[str, Shape] = {"requestHeaderModifier": _EDITS, "responseHeaderModifier": _EDITS}
 _BACKEND_FILTERS: dict[str, Shape] = {
     **_HEADER_FILTERS,
-    "requestMirror": Refused(_RULE_ONLY),
-    "requestRedirect": Refused(_RULE_ONLY),
-    "urlRewrite": Refused(_RULE_ONLY),
-    "cors": Refused(_RULE_ONLY),
-    "extensionRef": Refused(_NO_EXTENSIONS),
-    "externalAuth": Refused(_RULE_ONLY),
+    "requestMirror": Unsupported(_RULE_ONLY),
+    "requestRedirect": Unsupported(_RULE_ONLY),
+    "urlRewrite": Unsupported(_RULE_ONLY),
+    "cors": Unsupported(_RULE_ONLY),
+    "extensionRef": Unsupported(_NO_EXTENSIONS),
+    "externalAuth": Unsupported(_RULE_ONLY),
 }
 
 
@@ -149,7 +149,7 @@ HTTP_ROUTE = Fields(
                             ),
                             "urlRewrite": Fields({"hostname": TEXT, "path": _NEW_PATH}, essential=("*",)),
                             "cors": _CORS,
-                            "extensionRef": Refused(_NO_EXTENSIONS),
+                            "extensionRef": Unsupported(_NO_EXTENSIONS),
                             "externalAuth": filter_schema(_BACKEND),
                         }
                     ),
@@ -162,7 +162,7 @@ HTTP_ROUTE = Fields(
                             "backoff": DURATION,
                         }
                     ),
-                    "sessionPersistence": Refused(_NO_SESSIONS),
+                    "sessionPersistence": Unsupported(_NO_SESSIONS),
                 },
                 essential=("matches", "filters", "backendRefs"),
             )
@@ -197,10 +197,10 @@ GRPC_ROUTE = Fields(
                         )
                     ),
                     "filters": _filters(
-                        {**_HEADER_FILTERS, "requestMirror": _MIRROR, "extensionRef": Refused(_NO_EXTENSIONS)}
+                        {**_HEADER_FILTERS, "requestMirror": _MIRROR, "extensionRef": Unsupported(_NO_EXTENSIONS)}
                     ),
                     "backendRefs": _BACKENDS,
-                    "sessionPersistence": Refused(_NO_SESSIONS),
+                    "sessionPersistence": Unsupported(_NO_SESSIONS),
                 },
                 essential=("matches", "filters", "backendRefs"),
             )

@@ -12,11 +12,11 @@ from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
 from mesh.resources.istio.binding import NAME, host_name
 from mesh.resources.istio.schemas import FLAG, LABELS, PORT, TEXT, TEXTS
-from mesh.resources.schema import Fields, Keys, Leaf, Many, Refused
+from mesh.resources.schema import Fields, Keys, Leaf, Many, Unsupported
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.edge import ClientAuth, TlsOptions, TlsVersion
 from mesh.traffic.fields import Table
-from mesh.traffic.rule_checks import refuse_if
+from mesh.traffic.rule_checks import reject_if
 
 ANY_NAMESPACE: Final = "*"
 SERVERS_MAX: Final = 1000  # each route is matched against each server
@@ -59,16 +59,18 @@ _SERVER_TLS: Final = Fields(
                 {
                     "serverCertificate": TEXT,
                     "privateKey": TEXT,
-                    "caCertificates": Refused("all certificates share one client CA; set `tls.caCertificates`"),
+                    "caCertificates": Unsupported("all certificates share one client CA; set `tls.caCertificates`"),
                 },
                 required=("serverCertificate", "privateKey"),
                 essential=("*",),
             )
         ),
-        "caCrl": Refused("a revocation list cannot be a file; put it in the key `ca.crl` of the CA's Secret"),
+        "caCrl": Unsupported("a revocation list cannot be a file; put it in the key `ca.crl` of the CA's Secret"),
         "subjectAltNames": Many(TEXT, whole=True),
         "verifyCertificateHash": Many(TEXT, whole=True),
-        "verifyCertificateSpki": Refused("public keys cannot be pinned; use `verifyCertificateHash`", harmless=([],)),
+        "verifyCertificateSpki": Unsupported(
+            "public keys cannot be pinned; use `verifyCertificateHash`", harmless=([],)
+        ),
         "minProtocolVersion": _VERSION,
         "maxProtocolVersion": _VERSION,
         "cipherSuites": Many(Leaf("text", choices=_CIPHERS)),
@@ -83,7 +85,7 @@ _SERVER: Final = Fields(
                 "number": PORT,
                 "name": TEXT,
                 "protocol": TEXT,
-                "targetPort": Refused("a gateway listens on `number`; to change that, set its `port_map`"),
+                "targetPort": Unsupported("a gateway listens on `number`; to change that, set its `port_map`"),
             },
             required=("number", "name", "protocol"),
             essential=("*",),
@@ -91,7 +93,7 @@ _SERVER: Final = Fields(
         "bind": TEXT,
         "hosts": TEXTS,
         "tls": _SERVER_TLS,
-        "defaultEndpoint": Refused("a server has no default backend; bind a VirtualService to it", harmless=("",)),
+        "defaultEndpoint": Unsupported("a server has no default backend; bind a VirtualService to it", harmless=("",)),
     },
     required=("port", "hosts"),
     essential=("*",),
@@ -129,13 +131,13 @@ class Server(msgspec.Struct, frozen=True):
 def servers_of(document: Document) -> tuple[Server, ...]:
     """Return the servers of a Gateway. Raise ConfigError naming an invalid field."""
     tables = document.table.tables("servers")
-    refuse_if(not tables, "the list is empty; add at least one server", "spec.servers")
-    refuse_if(len(tables) > SERVERS_MAX, f"there are more than {SERVERS_MAX}; split the Gateway", "spec.servers")
+    reject_if(not tables, "the list is empty; add at least one server", "spec.servers")
+    reject_if(len(tables) > SERVERS_MAX, f"there are more than {SERVERS_MAX}; split the Gateway", "spec.servers")
     servers, names, port_names = [], set(), set()
     for table in tables:
         server, port_name = _server(table, document.namespace), table.table("port").text("name")
-        refuse_if(port_name in port_names, f"{port_name} is used twice; rename one port", f"{table.where}.port.name")
-        refuse_if(server.name in names, f"{server.name} is used twice; rename one server", f"{table.where}.name")
+        reject_if(port_name in port_names, f"{port_name} is used twice; rename one port", f"{table.where}.port.name")
+        reject_if(server.name in names, f"{server.name} is used twice; rename one server", f"{table.where}.name")
         servers.append(server)
         names.add(server.name)
         port_names.add(port_name)
@@ -146,15 +148,15 @@ def _server(table: Table, namespace: str) -> Server:
     port, tls = table.table("port"), table.table("tls")
     for owner in (port, table) if table.text("name") else (port,):
         is_word = re.fullmatch(r"[\w.-]{1,253}", owner.text("name"), re.ASCII)
-        refuse_if(not is_word, "use letters, digits, `-`, `_` and `.`", f"{owner.where}.name")
+        reject_if(not is_word, "use letters, digits, `-`, `_` and `.`", f"{owner.where}.name")
     given, mode = port.text("protocol").upper(), tls.text("mode") or "PASSTHROUGH"
     known = (*_HTTP, *_TLS, *_TCP)
-    refuse_if(
+    reject_if(
         given not in known, f"{port.text('protocol')!r} is not one of {', '.join(known)}", f"{port.where}.protocol"
     )
-    refuse_if(given in _TLS and "tls" not in table, f"the protocol {given} requires `tls`", table.where)
-    refuse_if(given in _TCP and "tls" in table, f"a {given} port has no TLS; use the protocol TLS", tls.where)
-    refuse_if(given in _HTTP and mode != "PASSTHROUGH", "this port has no TLS; use protocol HTTPS", f"{tls.where}.mode")
+    reject_if(given in _TLS and "tls" not in table, f"the protocol {given} requires `tls`", table.where)
+    reject_if(given in _TCP and "tls" in table, f"a {given} port has no TLS; use the protocol TLS", tls.where)
+    reject_if(given in _HTTP and mode != "PASSTHROUGH", "this port has no TLS; use protocol HTTPS", f"{tls.where}.mode")
     if mode in ("PASSTHROUGH", "SIMPLE", "ISTIO_MUTUAL"):
         _require_unset(tls, _CLIENT_FIELDS, "it requires the mode MUTUAL or OPTIONAL_MUTUAL")
     if given in _HTTP:
@@ -172,11 +174,11 @@ def _server(table: Table, namespace: str) -> Server:
 
 
 def _hosts(server: Table, own_namespace: str) -> Iterator[tuple[str, str]]:
-    refuse_if(not server.texts("hosts"), "the list is empty; write `*` for every host", f"{server.where}.hosts")
+    reject_if(not server.texts("hosts"), "the list is empty; write `*` for every host", f"{server.where}.hosts")
     for number, text in enumerate(server.texts("hosts")):
         where, (namespace, slash, name) = f"{server.where}.hosts[{number}]", text.rpartition("/")
         is_valid = not slash or namespace in (".", ANY_NAMESPACE) or NAME.fullmatch(namespace)
-        refuse_if(not is_valid, f"{namespace!r} is not a namespace; use a namespace's name, `.` or `*`", where)
+        reject_if(not is_valid, f"{namespace!r} is not a namespace; use a namespace's name, `.` or `*`", where)
         yield own_namespace if namespace == "." else namespace or ANY_NAMESPACE, host_name(name, where)
 
 
@@ -204,20 +206,20 @@ def _termination(tls: Table, mode: str) -> ServerTls:
     certificates, options = _certificates(tls, mode), _options(tls, _CLIENT_AUTH[mode])
     if mode == "SIMPLE":
         return ServerTls(certificates, options=options)
-    refuse_if(len(_set_fields(tls, _CA_FIELDS)) > 1, f"{' and '.join(_CA_FIELDS)} are mutually exclusive", tls.where)
+    reject_if(len(_set_fields(tls, _CA_FIELDS)) > 1, f"{' and '.join(_CA_FIELDS)} are mutually exclusive", tls.where)
     if name := tls.text("caCertCredentialName"):
         return ServerTls(certificates, _secret(name, f"{tls.where}.caCertCredentialName"), options=options)
     if certificates[0].kind == "Secret":
         _require_unset(tls, ("caCertificates",), "with a Secret, the client CA is in its key `ca.crt`")
         return ServerTls(certificates, certificates[0], has_companion=True, options=options)
-    refuse_if(not tls.text("caCertificates"), f"{mode} requires `caCertificates` to verify clients", tls.where)
+    reject_if(not tls.text("caCertificates"), f"{mode} requires `caCertificates` to verify clients", tls.where)
     return ServerTls(certificates, CredentialRef("files", ca_file=_path(tls, "caCertificates")), options=options)
 
 
 def _certificates(tls: Table, mode: str) -> tuple[CredentialRef, ...]:
     given = _set_fields(tls, _CERTIFICATE_FIELDS)
-    refuse_if(not given, f"{mode} requires a certificate; set one of {', '.join(_CERTIFICATE_FIELDS)}", tls.where)
-    refuse_if(len(given) > 1, f"{' and '.join(given)} are mutually exclusive", tls.where)
+    reject_if(not given, f"{mode} requires a certificate; set one of {', '.join(_CERTIFICATE_FIELDS)}", tls.where)
+    reject_if(len(given) > 1, f"{' and '.join(given)} are mutually exclusive", tls.where)
     if given == ["serverCertificate"]:
         return (_files(tls),)
     _require_unset(tls, ("privateKey",), "it requires `serverCertificate`")
@@ -229,7 +231,7 @@ def _certificates(tls: Table, mode: str) -> tuple[CredentialRef, ...]:
 
 
 def _secret(name: str, where: str) -> CredentialRef:
-    refuse_if(not NAME.fullmatch(name), f"{name!r} is not the name of a Secret in the gateway's namespace", where)
+    reject_if(not NAME.fullmatch(name), f"{name!r} is not the name of a Secret in the gateway's namespace", where)
     return CredentialRef("Secret", name)
 
 
@@ -240,19 +242,19 @@ def _files(owner: Table) -> CredentialRef:
 
 def _path(owner: Table, field: str) -> str:
     path = owner.text(field)
-    refuse_if(not path, f"{field} is missing", owner.where)
-    refuse_if(not path.startswith("/") or not path.isprintable(), "set an absolute file path", f"{owner.where}.{field}")
+    reject_if(not path, f"{field} is missing", owner.where)
+    reject_if(not path.startswith("/") or not path.isprintable(), "set an absolute file path", f"{owner.where}.{field}")
     return path
 
 
 def _options(tls: Table, client_auth: ClientAuth) -> TlsOptions:
     high = _VERSIONS.get(tls.text("maxProtocolVersion"), "1.3")
     low = _VERSIONS.get(tls.text("minProtocolVersion"), "1.2")
-    refuse_if(high < low, f"it is below the minimum version, which is TLS {low}", f"{tls.where}.maxProtocolVersion")
+    reject_if(high < low, f"it is below the minimum version, which is TLS {low}", f"{tls.where}.maxProtocolVersion")
     hashes = tuple(one.replace(":", "").lower() for one in tls.texts("verifyCertificateHash"))
     for number, one in enumerate(hashes):
         where = f"{tls.where}.verifyCertificateHash[{number}]"
-        refuse_if(not _FINGERPRINT.fullmatch(one), "this is not a SHA-256 fingerprint in hexadecimal", where)
+        reject_if(not _FINGERPRINT.fullmatch(one), "this is not a SHA-256 fingerprint in hexadecimal", where)
     ciphers = tuple(dict.fromkeys(tls.texts("cipherSuites")))
     return TlsOptions(low, high, ciphers, client_auth, tls.texts("subjectAltNames"), hashes)
 

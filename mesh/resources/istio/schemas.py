@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from mesh.filters.ext_authz.istio import PROVIDER_REFERENCE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
 
 TEXT, FLAG, DURATION, REGEX, PORT = (Leaf(kind) for kind in ("text", "flag", "duration", "regex", "port"))
 WHOLE, PERCENT = Leaf("integer"), Leaf("number", most=100.0)
@@ -56,7 +56,7 @@ _MATCH = Fields(
         "sourceLabels": LABELS,
         "sourceNamespace": TEXT,
         "gateways": _GATEWAYS,
-        "statPrefix": Refused(
+        "statPrefix": Unsupported(
             "stat prefixes are not supported; set the rule's `name` to identify it in metrics", harmless=("",)
         ),
     },
@@ -117,7 +117,7 @@ _HTTP_ROUTE = Fields(
                         "fixedDelay": DURATION,
                         "percentage": _PERCENTAGE,
                         "percent": PERCENT,
-                        "exponentialDelay": Refused("exponential delays are not supported; use `fixedDelay`"),
+                        "exponentialDelay": Unsupported("exponential delays are not supported; use `fixedDelay`"),
                     },
                     required=("fixedDelay",),
                     essential=("fixedDelay",),
@@ -126,8 +126,8 @@ _HTTP_ROUTE = Fields(
                     {
                         "httpStatus": Leaf("integer", least=200, most=599),
                         "percentage": _PERCENTAGE,
-                        "grpcStatus": Refused("gRPC statuses cannot be injected; use `httpStatus`"),
-                        "http2Error": Refused("HTTP/2 errors cannot be injected; use `httpStatus`"),
+                        "grpcStatus": Unsupported("gRPC statuses cannot be injected; use `httpStatus`"),
+                        "http2Error": Unsupported("HTTP/2 errors cannot be injected; use `httpStatus`"),
                     },
                     required=("httpStatus",),
                     essential=("httpStatus",),
@@ -174,7 +174,7 @@ _CONNECTION_MATCH: Mapping[str, Shape] = {
     "sourceLabels": LABELS,
     "sourceNamespace": TEXT,
     "gateways": _MATCH.fields["gateways"],
-    "destinationSubnets": Refused("rules apply to all addresses of the service; remove this field", harmless=([],)),
+    "destinationSubnets": Unsupported("rules apply to all addresses of the service; remove this field", harmless=([],)),
 }
 _CONNECTION_DESTINATIONS = Many(
     Fields({"destination": _DESTINATION, "weight": WHOLE}, required=("destination",), essential=("*",)), whole=True
@@ -220,7 +220,7 @@ _LOAD_BALANCER = Fields(
                         "name": TEXT,
                         "path": TEXT,
                         "ttl": DURATION,
-                        "attributes": Refused(
+                        "attributes": Unsupported(
                             "cookie attributes other than `path` and `ttl` are not supported; remove this field",
                             harmless=([],),
                         ),
@@ -238,12 +238,12 @@ _LOAD_BALANCER = Fields(
         "localityLbSetting": Fields(
             {
                 "enabled": FLAG,
-                "distribute": Refused(_NO_LOCALITY_RULES),
+                "distribute": Unsupported(_NO_LOCALITY_RULES),
                 "failover": Many(Fields({"from": TEXT, "to": TEXT}, required=("from", "to"))),
-                "failoverPriority": Refused(_NO_LOCALITY_RULES),
+                "failoverPriority": Unsupported(_NO_LOCALITY_RULES),
             }
         ),
-        "zoneAwareLbSetting": Refused("this setting is not supported; use `localityLbSetting.enabled`"),
+        "zoneAwareLbSetting": Unsupported("this setting is not supported; use `localityLbSetting.enabled`"),
         "warmup": _WARMUP,
         "warmupDurationSecs": DURATION,
     },
@@ -287,7 +287,7 @@ _OUTLIER_DETECTION = Fields(
     {
         "consecutive5xxErrors": WHOLE,
         "consecutiveGatewayErrors": WHOLE,
-        "consecutiveErrors": Refused("this field is deprecated in Istio; use `consecutive5xxErrors`"),
+        "consecutiveErrors": Unsupported("this field is deprecated in Istio; use `consecutive5xxErrors`"),
         "splitExternalLocalOriginErrors": FLAG,
         "consecutiveLocalOriginFailures": WHOLE,
         "interval": DURATION,
@@ -307,7 +307,7 @@ _TLS = Fields(
         "subjectAltNames": TEXTS,
         "sni": TEXT,
         "insecureSkipVerify": FLAG,
-        "caCrl": Refused("put the revocation list in a Secret as `ca.crl`, and use credentialName"),
+        "caCrl": Unsupported("put the revocation list in a Secret as `ca.crl`, and use credentialName"),
     },
     essential=("*",),
 )
@@ -326,7 +326,7 @@ def _traffic_policy(*, of_subset: bool) -> Fields:
             {
                 "percent": PERCENT,
                 "minRetryConcurrency": WHOLE,
-                "budgetInterval": Refused("the budget is based on the requests in flight; remove this field"),
+                "budgetInterval": Unsupported("the budget is based on the requests in flight; remove this field"),
             }
         ),
         "retries": Noted(
@@ -339,8 +339,8 @@ def _traffic_policy(*, of_subset: bool) -> Fields:
                 essential=("port",),
             )
         ),
-        "tunnel": Refused("tunneling is not supported; remove this field"),
-        "proxyProtocol": Refused(
+        "tunnel": Unsupported("tunneling is not supported; remove this field"),
+        "proxyProtocol": Unsupported(
             "the PROXY protocol is not supported; read the caller's identity from `x-forwarded-client-cert`"
         ),
     }
@@ -411,7 +411,7 @@ AUTHORIZATION_POLICY = Fields(
                                                 "trustDomains",
                                                 "notTrustDomains",
                                             ),
-                                            Refused(_BY_SERVICE),
+                                            Unsupported(_BY_SERVICE),
                                         ),
                                     },
                                     essential=("*",),

@@ -6,14 +6,14 @@ from typing import Final
 from mesh.errors import InvalidField
 from mesh.names import fold
 from mesh.resources.gateway_api.parents import CORE_GROUPS, GATEWAY, GROUP, deployed_name
-from mesh.resources.schema import Fields, Leaf, Many, Refused, Shape
+from mesh.resources.schema import Fields, Leaf, Many, Shape, Unsupported
 from mesh.traffic.fields import Table
 
 _SUPPORTED = "the target must be a Service or a Gateway"
 _TARGET = Fields(
     {
-        "group": Refused(_SUPPORTED, harmless=(*CORE_GROUPS, GROUP)),
-        "kind": Refused(_SUPPORTED, harmless=("Service", GATEWAY)),
+        "group": Unsupported(_SUPPORTED, harmless=(*CORE_GROUPS, GROUP)),
+        "kind": Unsupported(_SUPPORTED, harmless=("Service", GATEWAY)),
         "name": Leaf("text"),
     },
     required=("name",),

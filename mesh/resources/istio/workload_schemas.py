@@ -3,12 +3,12 @@
 from mesh.filters.ext_authz.istio import PROVIDERS
 from mesh.resources.istio.schemas import FLAG, LABELS, PERCENT, PORT, TEXT, TEXTS, WHOLE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Unsupported
 
 _POLICY = Fields(
     {
         "mode": Leaf("text", choices=("ALLOW_ANY", "REGISTRY_ONLY")),
-        "egressProxy": Refused("route each external host to the egress gateway with a VirtualService"),
+        "egressProxy": Unsupported("route each external host to the egress gateway with a VirtualService"),
     },
     required=("mode",),
 )
@@ -21,16 +21,16 @@ SIDECAR = Fields(
             Fields(
                 {
                     "hosts": TEXTS,
-                    "port": Refused(_LISTENER),
-                    "bind": Refused(_LISTENER),
-                    "captureMode": Refused(_LISTENER, harmless=("DEFAULT",)),
+                    "port": Unsupported(_LISTENER),
+                    "bind": Unsupported(_LISTENER),
+                    "captureMode": Unsupported(_LISTENER, harmless=("DEFAULT",)),
                 },
                 required=("hosts",),
                 essential=("hosts",),
             )
         ),
         "outboundTrafficPolicy": _POLICY,
-        "ingress": Refused(_LISTENER),
+        "ingress": Unsupported(_LISTENER),
         "inboundConnectionPool": Fields(
             {
                 "tcp": Fields(
@@ -38,11 +38,11 @@ SIDECAR = Fields(
                         "maxConnections": WHOLE,
                         **dict.fromkeys(
                             ("connectTimeout", "tcpKeepalive", "maxConnectionDuration", "idleTimeout"),
-                            Refused(_BY_TARGET),
+                            Unsupported(_BY_TARGET),
                         ),
                     }
                 ),
-                "http": Refused(_BY_TARGET),
+                "http": Unsupported(_BY_TARGET),
             }
         ),
     },
@@ -79,7 +79,7 @@ SERVICE_ENTRY = Fields(
                     "locality": TEXT,
                     "serviceAccount": _IDENTITY,
                     "labels": LABELS,
-                    "network": Refused("every host must be able to reach the address directly; remove this field"),
+                    "network": Unsupported("every host must be able to reach the address directly; remove this field"),
                 },
                 required=("address",),
                 essential=("*",),
@@ -101,7 +101,7 @@ WORKLOAD_ENTRY = Fields(
         "weight": WHOLE,
         "locality": TEXT,
         "serviceAccount": _IDENTITY,
-        "network": Refused("every host must be able to reach the address directly; remove this field"),
+        "network": Unsupported("every host must be able to reach the address directly; remove this field"),
     },
     required=("address",),
     essential=("*",),
@@ -140,21 +140,23 @@ TELEMETRY = Fields(
                     "providers": Noted(
                         _PROVIDERS, "this field has no effect: spans go to each agent's `OTEL_EXPORTER_OTLP_ENDPOINT`"
                     ),
-                    "match": Refused("tracing settings apply to both inbound and outbound requests; remove this field"),
-                    "customTags": Refused(
+                    "match": Unsupported(
+                        "tracing settings apply to both inbound and outbound requests; remove this field"
+                    ),
+                    "customTags": Unsupported(
                         "custom tags are not supported; set `OTEL_RESOURCE_ATTRIBUTES` on the agents"
                     ),
-                    "enableIstioTags": Refused("spans have no Istio tags; remove this field", harmless=(False,)),
-                    "disableContextPropagation": Refused(
+                    "enableIstioTags": Unsupported("spans have no Istio tags; remove this field", harmless=(False,)),
+                    "disableContextPropagation": Unsupported(
                         "sidecars always propagate the trace context; remove this field", harmless=(False,)
                     ),
-                    "useRequestIdForTraceSampling": Refused(
+                    "useRequestIdForTraceSampling": Unsupported(
                         "sampling is based on the trace ID; remove this field", harmless=(False,)
                     ),
                 }
             )
         ),
-        "metrics": Refused("metrics cannot be customized; remove this field"),
+        "metrics": Unsupported("metrics cannot be customized; remove this field"),
     },
     at_most_one=("selector", *TARGET_FIELDS),
     essential=("selector", *TARGET_FIELDS),

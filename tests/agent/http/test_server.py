@@ -129,9 +129,9 @@ async def test_a_client_over_its_limit_gets_429_and_others_are_served():
         held = [await trio.open_tcp_stream(*server.addresses[0]) for _ in range(2)]
         await until(lambda: server.connection_count == 2)
         async with await trio.open_tcp_stream(*server.addresses[0]) as third:
-            refusal = await third.receive_some()
-            assert refusal.startswith(b"HTTP/1.1 429 ")
-            assert refusal.endswith(
+            rejection = await third.receive_some()
+            assert rejection.startswith(b"HTTP/1.1 429 ")
+            assert rejection.endswith(
                 b"\r\n\r\nYour IP is issuing too many concurrent connections, please rate limit your calls\n"
             )
         async with await trio.open_tcp_stream(*server.addresses[0], local_address="127.0.0.2") as other:

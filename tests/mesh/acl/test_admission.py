@@ -288,7 +288,7 @@ def test_a_get_does_not_reveal_whether_a_hidden_row_exists(get):
     there = store_with(WEB, c.Register(Node("n1", "10.0.0.1", KEPT_ID)), c.KvSet("a"))
     assert read(there, who, ReadTransaction((get,))) == read(Store(), who, ReadTransaction((get,)))
     write = txn(KvOperation("set", "mine"), get)
-    assert len({commands.refused_operations(store, who, write.operations) for store in (there, Store())}) == 1
+    assert len({commands.denied_operations(store, who, write.operations) for store in (there, Store())}) == 1
     if isinstance(get, KvOperation):
         assert admitted(Store(), who, write).operations[1].verb == "get-or-empty"
 

@@ -17,7 +17,7 @@ from mesh.acl.logins import (
 from mesh.acl.method_config import kubernetes_url, method_config
 from mesh.acl.secrets import HIDDEN, hidden
 from mesh.errors import ConfigError
-from mesh.jwt.tokens import TokenRefused
+from mesh.jwt.tokens import InvalidJwt
 from mesh.model.acl import (
     AclAuthMethod,
     AclBindingRule,
@@ -80,7 +80,7 @@ def test_a_login_that_matches_no_rule_is_denied():
 def test_claims_are_found_by_name_and_by_pointer():
     found = jwt_identity(jwt_method(METHOD), {"team": "shop", "a": {"b": 7}, "groups": "ops", "other": "x"})
     assert found == Identity({"value.team": "shop", "value.deep": "7"}, {"list.groups": ("ops",)})
-    with pytest.raises(TokenRefused, match="claim team is not a string"):
+    with pytest.raises(InvalidJwt, match="claim team is not a string"):
         jwt_identity(jwt_method(METHOD), {"team": ["shop"]})
 
 
@@ -101,7 +101,7 @@ def test_a_jwt_needs_time_claims(claims, problem):
     if not problem:
         check_times(method, claims, 1000)
         return
-    with pytest.raises(TokenRefused, match=problem):
+    with pytest.raises(InvalidJwt, match=problem):
         check_times(method, claims, 1000)
 
 
@@ -161,7 +161,7 @@ def test_a_literal_role_name_matches_in_any_case_and_a_claim_only_exactly():
 def test_numbers_and_booleans_in_a_list_claim_become_strings():
     found = jwt_identity(jwt_method(METHOD), {"groups": [7, 42.0, 42.5, True, "", "ops"]})
     assert found.lists == {"list.groups": ("7", "42", "42.5", "true", "ops")}
-    with pytest.raises(TokenRefused, match="an item of claim groups is not a string"):
+    with pytest.raises(InvalidJwt, match="an item of claim groups is not a string"):
         jwt_identity(jwt_method(METHOD), {"groups": [["ops"]]})
 
 
@@ -170,7 +170,7 @@ def test_audiences_are_compared_exactly():
     check_audience(method, {"aud": "https://vault.example/"})
     check_audience(method, {"aud": ["other", "https://vault.example/"]})
     for other in ("vault.example", "https://vault.example", "http://vault.example/", "h", None, [], [{}]):
-        with pytest.raises(TokenRefused, match="no audience of the JWT equals"):
+        with pytest.raises(InvalidJwt, match="no audience of the JWT equals"):
             check_audience(method, {"aud": other})
 
 

@@ -122,7 +122,7 @@ def test_a_router_needs_read_permission_on_its_destinations():
 
 def test_transaction_operations_are_denied_one_by_one():
     operations = (KvOperation("set", "a"), KvOperation("set", "b"), KvOperation("get", "c"))
-    refused = commands.refused_operations(Store(), rights("key:write:a"), operations)
+    refused = commands.denied_operations(Store(), rights("key:write:a"), operations)
     assert [error.position for error in refused] == [1]
     assert "lacks permission 'key:write' on \"b\"" in refused[0].reason
     assert not may(Store(), rights("key:write:a"), Transaction(operations))
@@ -226,5 +226,5 @@ OPERATIONS = [
 @pytest.mark.parametrize(("operation", "opened_by"), OPERATIONS, ids=lambda one: getattr(one, "verb", ""))
 def test_each_operation_needs_the_documented_permission(operation, opened_by):
     store = store_with(WEB, SessionCreate(Session("s1", "n1")))
-    passing = {word for word in ONE_RIGHT if not commands.refused_operations(store, rights(word), (operation,))}
+    passing = {word for word in ONE_RIGHT if not commands.denied_operations(store, rights(word), (operation,))}
     assert passing == opened_by

@@ -32,8 +32,8 @@ def claims(identified, asked=ASKED):
 
 @pytest.mark.parametrize(("text", "wanted"), answers().values(), ids=answers().keys())
 def test_a_jwt_gets_the_same_response_as_in_envoy(text, wanted):
-    refusal = Callers([rule()], ASKED).identify(head(bearer(text)), NOW_S).refusal
-    assert (None if refusal is None else (refusal.status, str(refusal))) == wanted
+    rejection = Callers([rule()], ASKED).identify(head(bearer(text)), NOW_S).refusal
+    assert (None if rejection is None else (rejection.status, str(rejection))) == wanted
 
 
 @pytest.mark.parametrize("kind", sorted(ALGORITHMS))

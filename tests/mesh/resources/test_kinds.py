@@ -13,7 +13,7 @@ from mesh.resources.document import Document, entry_of
 from mesh.resources.istio.binding import ISTIO_GATEWAY
 from mesh.resources.kinds import KINDS, MESH_SETTINGS
 from mesh.resources.reference import reference
-from mesh.resources.schema import Fields, Leaf, Noted, Refused, judge
+from mesh.resources.schema import Fields, Leaf, Noted, Unsupported, judge
 from mesh.resources.translate import translate
 from tests.support.gateways.gateway_api import is_for_gateways
 from tests.support.resources.effective import effective
@@ -70,7 +70,7 @@ def entries(kind, spec):
 def test_each_field_has_an_effect_or_is_rejected_or_noted(kind, way, shape):
     documents = [minimal(kind.spec, way, number) for number in (0, 1)]
     judged = [judge(kind.spec, document) for document in documents]
-    if isinstance(shape, Refused):
+    if isinstance(shape, Unsupported):
         assert [fault.text for one in judged for fault in one.faults] == [shape.advice] * 2
         return
     assert not judged[0].faults, judged[0].faults
@@ -118,7 +118,7 @@ def test_every_given_field_is_stored_or_reported(kind):
 def is_harmless(kind, keys):
     way = tuple(key for key in keys if isinstance(key, str))
     return any(
-        way[: len(one)] == one and isinstance(shape, Refused) and shape.harmless for one, shape in ways(kind.spec)
+        way[: len(one)] == one and isinstance(shape, Unsupported) and shape.harmless for one, shape in ways(kind.spec)
     )
 
 
@@ -145,7 +145,7 @@ def test_the_reference_page_is_up_to_date():
     ("fields", "error"),
     [
         (KINDS[-1].spec.fields | {"step": Leaf("integer")}, "Canary: add a description for spec.step"),
-        (KINDS[-1].spec.fields | {"to": Refused("no")}, "Canary: remove the description of spec.to"),
+        (KINDS[-1].spec.fields | {"to": Unsupported("no")}, "Canary: remove the description of spec.to"),
     ],
 )
 def test_the_reference_needs_exactly_one_description_for_each_field(monkeypatch, fields, error):

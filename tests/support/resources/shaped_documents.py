@@ -3,7 +3,7 @@
 import random
 
 from mesh.resources.gateway_api.schemas import FILTER_TYPES
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Refused, Shape
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
 
 _KEYS = '{"keys":[{"kid":"%s","kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
 # Two values of fields that are more than any text, and what a field means nothing without.
@@ -66,7 +66,7 @@ def minimal(shape: Shape, way: tuple[str, ...], number: int, name: str = "") -> 
             return minimal(inner, way, number, name)
         case Leaf():
             return value(shape, name, number)
-        case Refused():
+        case Unsupported():
             return "refused"
         case Many(item=item):
             return [minimal(item, way, number, name)]
@@ -111,7 +111,7 @@ def any_document(shape: Shape, rng: random.Random, name: str = "") -> object:
             return any_document(inner, rng, name)
         case Leaf():
             return value(shape, name, rng.randrange(2))
-        case Refused():
+        case Unsupported():
             return rng.choice(["x", 7, ["x"], {"x": "y"}])
         case Many(item=item):
             return [any_document(item, rng, name) for _ in range(rng.randint(1, 2))]
