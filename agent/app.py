@@ -107,11 +107,11 @@ async def run_agent(
             )
             reasons.append(reason)
     for reason in reasons:  # printed last, because the log may also go to standard error
-        _say_why(reason)
+        _print_error(reason)
     return 1
 
 
-def _say_why(error: BaseException) -> None:
+def _print_error(error: BaseException) -> None:
     text = str(error) or type(error).__name__
     if not isinstance(error, MeshError):
         text = f"internal error: {type(error).__name__}: {text}"

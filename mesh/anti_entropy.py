@@ -28,12 +28,14 @@ def same_node(one: Node, other: Node) -> bool:
 
 def same_service(one: Service, other: Service) -> bool:
     """Return True if the services are equal, ignoring Raft indexes and the virtual IP that the catalog assigns."""
-    return same(_told_service(one), _told_service(other))
+    return same(_comparable_service(one), _comparable_service(other))
 
 
 def same_check(one: Check, other: Check, *, ignore_output: bool = False) -> bool:
     """Return True if the checks are equal, ignoring Raft indexes and the fields copied from the service."""
-    return same(_told(one, ignore_output=ignore_output), _told(other, ignore_output=ignore_output))
+    return same(
+        _comparable_check(one, ignore_output=ignore_output), _comparable_check(other, ignore_output=ignore_output)
+    )
 
 
 def plan(
@@ -115,12 +117,12 @@ def stage(command: Command) -> int:
     return 4
 
 
-def _told_service(service: Service) -> Service:
+def _comparable_service(service: Service) -> Service:
     tagged = {tag: address for tag, address in service.tagged_addresses.items() if tag != VIRTUAL_TAG}
     return replace(service, tagged_addresses=tagged, create_index=0, modify_index=0)
 
 
-def _told(check: Check, *, ignore_output: bool) -> Check:
+def _comparable_check(check: Check, *, ignore_output: bool) -> Check:
     return replace(
         check,
         node=fold(check.node),

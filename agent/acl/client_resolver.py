@@ -57,11 +57,11 @@ class ClientResolver:
         self._saved = SavedMode(data_dir)
         self._mode: Mode = "deny" if self._saved.mode in (None, "off") else self._saved.mode
         self._default: Default = "deny"  # until a server responds, unknown tokens are denied
-        self._is_told = trio.Event()  # set once the mode is known, or no server can report it
+        self._mode_known = trio.Event()  # set once the mode is known, or no server can report it
         if self._mode == self._saved.mode:
-            self._is_told.set()
+            self._mode_known.set()
         self._index = 0  # of the latest ACL change received
-        self._hears = False
+        self._follows_mode = False
         self._kept: dict[str, Kept] = {}
         self._pending: dict[str, trio.Event] = {}
         self.changes: Subscribers[[]] = Subscribers()
@@ -84,14 +84,14 @@ class ClientResolver:
         kept = self._kept.get(secret or ANONYMOUS_SECRET)
         if kept is None:
             return None
-        is_current = kept.answer.index >= self._index if self._hears else not self._denies_when_down
+        is_current = kept.answer.index >= self._index if self._follows_mode else not self._denies_when_down
         return kept.rights if is_current else None
 
     async def rights(self, secret: str) -> Rights:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         with trio.move_on_after(FIRST_WORD_S):
-            await self._is_told.wait()
-        if not self._is_told.is_set():
+            await self._mode_known.wait()
+        if not self._mode_known.is_set():
             raise Unreachable(
                 "no server has said yet which ACL mode the cluster uses; try again", code=Code.ACL_MODE_UNKNOWN
             )
@@ -134,26 +134,26 @@ class ClientResolver:
         while True:
             try:
                 response = await self._servers.read(GetAclMode(), StandingRead(self._index))
-                self._hear(response)
+                self._receive_mode(response)
                 backoff.reset()
                 if self._mode != "off":
                     await self.rights("")  # cache the anonymous token for server outages
             except MeshError as error:
                 _LOG.debug("watching for ACL changes failed: %s", error)
-                self._hears = False
-                if not self._is_told.is_set() and (self._saved.mode == "off" or not self._servers.may_judge):
+                self._follows_mode = False
+                if not self._mode_known.is_set() and (self._saved.mode == "off" or not self._servers.may_judge):
                     self._mode = "off"
-                    self._is_told.set()
+                    self._mode_known.set()
                 self.changes.tell()  # the down policy applies now
                 await backoff.sleep()
 
-    def _hear(self, result: IndexedResult[AclMode]) -> None:
-        self._hears = True
+    def _receive_mode(self, result: IndexedResult[AclMode]) -> None:
+        self._follows_mode = True
         self._index = result.meta.index
         self._mode, self._default = result.value.mode, result.value.default
         if self._mode != (self._saved.mode or "off"):
             _LOG.info("the cluster's ACL mode is %s", self._mode)
         if self._mode != self._saved.mode:
             self._saved.save(self._mode)
-        self._is_told.set()
+        self._mode_known.set()
         self.changes.tell()

@@ -586,11 +586,11 @@ def _without_secret(token: JoinToken) -> JoinTokenInfo:
 
 def _described(member: Member) -> AgentTlsMember:
     tags = member.tags
-    says = tags.get(TLS_TAG, "")
+    tls_tag = tags.get(TLS_TAG, "")
     return AgentTlsMember(
         node=member.name,
         datacenter=tags.get("dc", ""),
         role="server" if tags.get("role") == SERVER_ROLE else "client",
         status=member.status,
-        speaks="certified" if says == CERTIFIED else "encrypted" if says else "plain",
+        speaks="certified" if tls_tag == CERTIFIED else "encrypted" if tls_tag else "plain",
     )

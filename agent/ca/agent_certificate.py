@@ -135,8 +135,8 @@ class AgentCertificate:
         self._unix_time_s = unix_time_s
         self._rng = rng
         self._gossip_keys = gossip_keys
-        self._tell = tell
-        self._has_news = trio.Event()
+        self._notify = tell
+        self._has_update = trio.Event()
 
     async def run(self) -> None:
         """Obtain and renew this agent's certificate, and save each change to disk, until cancelled."""
@@ -147,13 +147,13 @@ class AgentCertificate:
     async def _keep_valid(self) -> None:
         backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
         if self._port.shown.is_certified:
-            self._tell()
+            self._notify()
         while True:
             try:
                 if self._needs_certificate():
                     await self._certify()
-                    self._tell()
-                self._has_news.set()
+                    self._notify()
+                self._has_update.set()
                 trust = await self._source.next(self._port.trust, trio.current_time() + LOOK_S)
                 if trust is not None:
                     self._port.change(trust=trust)
@@ -232,8 +232,8 @@ class AgentCertificate:
         This is a separate task, so that a slow disk cannot delay a revocation.
         """
         while True:
-            await self._has_news.wait()
-            self._has_news = trio.Event()
+            await self._has_update.wait()
+            self._has_update = trio.Event()
             await self._save()
 
     async def _save(self) -> None:

@@ -150,8 +150,8 @@ class LeafManager:
         self._roots_index = 0
         self._roots_known = trio.Event()
         self._roots_changed = trio.Event()
-        self._news: dict[LeafKey, None] = {}  # leaves to check for a due renewal
-        self._changed = trio.Event()  # set when `_news` gains an entry
+        self._to_check: dict[LeafKey, None] = {}  # leaves to check for a due renewal
+        self._changed = trio.Event()  # set when `_to_check` gains an entry
         self._due: deque[_Entry] = deque()
         self._renewing = 0  # number of running renewal tasks
         self._disk = trio.CapacityLimiter(2)
@@ -297,7 +297,7 @@ class LeafManager:
 
     def _nudge(self, entry: _Entry) -> None:
         """Wake the renewal scheduler, so that it checks whether this service's certificate is due for renewal."""
-        self._news[entry.key] = None
+        self._to_check[entry.key] = None
         self._changed.set()
 
     def _receive_roots(self, result: IndexedResult[CaRoots]) -> None:
@@ -354,13 +354,13 @@ class LeafManager:
         while True:
             now = trio.current_time()
             if now >= look_at:
-                self._news = dict.fromkeys(self._entries)
+                self._to_check = dict.fromkeys(self._entries)
                 look_at = now + CLOCK_CHECK_S
             self._changed = trio.Event()
             turn = Turn()
-            while self._news:
-                key = next(iter(self._news))
-                del self._news[key]
+            while self._to_check:
+                key = next(iter(self._to_check))
+                del self._to_check[key]
                 entry = self._entries.get(key)
                 if entry is not None and not entry.is_due:
                     look_at = min(look_at, now + self._look(entry, nursery))
@@ -568,9 +568,9 @@ class LeafManager:
             denied_s = denial_backoff_s(entry.failures, rng=self._rng, first_s=BY_RIGHTS_S)
             pause_s = denied_s if isinstance(error, _BY_RIGHTS) else RETRY_S_MAX
         entry.retry_at = trio.current_time() + pause_s
-        is_news = not isinstance(error, _BY_RIGHTS) or entry.failures == 1
+        is_new = not isinstance(error, _BY_RIGHTS) or entry.failures == 1
         _LOG.log(
-            logging.WARNING if is_news else logging.DEBUG,
+            logging.WARNING if is_new else logging.DEBUG,
             "no new certificate for service %s: %s; trying again in %.1f s",
             entry.service,
             error,

@@ -86,7 +86,7 @@ class CheckRunner:
         self._aliases_of: dict[str, set[str]] = {}  # local alias jobs by target service ("" for the node)
         self._critical_since: dict[str, dict[str, float]] = {}  # by service, for DeregisterCriticalServiceAfter
         self._new: set[_Job] = set()  # interval checks that have not passed yet
-        self._news = state.track()
+        self._updates = state.track()
         self._changed = trio.Event()
         self._limiter = trio.CapacityLimiter(RUNS_MAX)
         self._starts = trio.CapacityLimiter(STARTS_MAX)
@@ -101,16 +101,16 @@ class CheckRunner:
         unsubscribe = self._state.subscribe(self._wake)
         for table in (self._jobs, self._jobs_of, self._aliases_of):
             table.clear()  # in case an earlier `run` crashed
-        self._news.update(dict.fromkeys(self._state.keys()))
+        self._updates.update(dict.fromkeys(self._state.keys()))
         try:
             async with trio.open_nursery() as nursery:
                 task_status.started()
                 while True:
                     self._changed = trio.Event()
-                    while self._news:
-                        services = tuple(itertools.islice(self._news, SERVICES_AT_ONCE))
+                    while self._updates:
+                        services = tuple(itertools.islice(self._updates, SERVICES_AT_ONCE))
                         for service in services:
-                            del self._news[service]
+                            del self._updates[service]
                             self._follow_definitions(service, nursery)
                         self._update_aliases(services)
                         self._note_critical(services)

@@ -95,8 +95,8 @@ class Cluster:
         self.servers.subscribe(self.port.tell)
         self._pool = RpcPool(
             runtime.random_source("rpc"),
-            on_time=self._hear_time,
-            on_host_time=self._hear_host_time,
+            on_time=self._receive_time,
+            on_host_time=self._receive_host_time,
             tls=self.port,
             is_server=config.server,
         )
@@ -194,10 +194,10 @@ class Cluster:
         keyring = self.gossip.keyring
         return () if keyring is None else tuple(keyring.keys)
 
-    def _hear_time(self, server: Address, unix_time_s: float) -> None:
+    def _receive_time(self, server: Address, unix_time_s: float) -> None:
         self.time.hear(server, unix_time_s)
 
-    def _hear_host_time(self, server: Address, unix_time_s: float) -> None:
+    def _receive_host_time(self, server: Address, unix_time_s: float) -> None:
         """Do nothing, since only servers compare their clocks."""
 
     def _publish_clock(self) -> None:

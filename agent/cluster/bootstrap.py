@@ -52,7 +52,7 @@ class Bootstrapper:
                 self._begin(candidates)
                 return
             if trio.current_time() >= began_at + PATIENCE_S:
-                self._tell_missing()
+                self._log_missing()
             with trio.move_on_after(RETRY_S):
                 await self._servers.changed()
 
@@ -97,7 +97,7 @@ class Bootstrapper:
         expecting = sorted(server.node_id for server in alive if server.expect == self._expect)
         return tuple(expecting[: self._expect]) if len(expecting) >= self._expect else ()
 
-    def _tell_missing(self) -> None:
+    def _log_missing(self) -> None:
         """Log why the cluster has not bootstrapped, if servers or settings are missing."""
         names = sorted(server.name for server in self._servers.all() if server.alive and not server.is_replica)
         if any(server.cluster_id for server in self._servers.all()):

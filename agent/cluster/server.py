@@ -336,10 +336,10 @@ class ServerCluster(Cluster):
             folder=self._config.raft_folder,
         )
 
-    def _hear_time(self, server: Address, unix_time_s: float) -> None:
+    def _receive_time(self, server: Address, unix_time_s: float) -> None:
         self._clocks.receive_cluster_time(server, unix_time_s)
 
-    def _hear_host_time(self, server: Address, unix_time_s: float) -> None:
+    def _receive_host_time(self, server: Address, unix_time_s: float) -> None:
         self._clocks.receive_host_time(server, unix_time_s)
 
     def _own_tags(self, cluster_id: str) -> dict[str, str]:

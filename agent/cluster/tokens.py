@@ -12,7 +12,7 @@ from agent.config import AgentConfig
 from agent.leader.gateway_tokens import GatewayTokenIssuer
 from agent.leader.logins import Logins
 from agent.leader.token_copies import TokenCopies
-from agent.leader.token_news import TokenNews
+from agent.leader.token_news import AclUpdateFeed
 from agent.leader.tokens import TokenKeeper, dated, first_mode
 from agent.rpc.calls import (
     AclCopyCall,
@@ -102,7 +102,7 @@ class ServerTokens:
             unix_time_s=time.unix_time_s,
             is_time_certain=is_time_certain,
         )
-        self._news = TokenNews(store, watches, self._verify, datacenter=own, primary=primary)
+        self._updates = AclUpdateFeed(store, watches, self._verify, datacenter=own, primary=primary)
         self._logins = Logins(
             store,
             writes.apply_here,
@@ -118,7 +118,7 @@ class ServerTokens:
     def serve(self, backend: ServerBackend) -> None:
         """Register the handlers of token-related RPC calls with the backend."""
         backend.answer(AclCopyCall, self.copies.report)
-        backend.answer(AclNewsCall, self._news.answer)
+        backend.answer(AclNewsCall, self._updates.answer)
         backend.answer(FirstTokenCall, lambda call: self.keeper.make_first(call.secret))
         backend.answer(GatewayTokenCall, self._gateways.issue)
         backend.answer(DeleteGatewayTokenCall, self._gateways.delete)

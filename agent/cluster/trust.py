@@ -28,7 +28,7 @@ INTRODUCTION_INTERVAL_S = 5.0
 PROOF_S = 2.0  # for a new server to present its certificate
 
 
-def is_news(trust: AgentTrust, known_index: int, cluster_id: str) -> bool:
+def should_replace_trust(trust: AgentTrust, known_index: int, cluster_id: str) -> bool:
     """Return True if the agent should replace its trust settings (CA roots and revocations) with `trust`.
 
     `trust` must contain roots. It must also have a Raft index above `known_index`, or come from a cluster other than
@@ -109,7 +109,7 @@ class RemoteTrust:
             trust = await self._call_servers(
                 TrustCall(known.index, known.cluster_id, HOLD_S_MAX), RPC_TIMEOUT_S + HOLD_S_MAX
             )
-            if is_news(trust, known.index, known.cluster_id):
+            if should_replace_trust(trust, known.index, known.cluster_id):
                 return trust
         return None
 
@@ -187,7 +187,7 @@ class OwnTrust(RemoteTrust):
         """
         while True:
             trust = trust_of(self._store, self._unix_time_s())
-            if is_news(trust, known.index, known.cluster_id):
+            if should_replace_trust(trust, known.index, known.cluster_id):
                 return trust
             if trio.current_time() >= until:
                 return None
@@ -198,14 +198,14 @@ class OwnTrust(RemoteTrust):
         until = trio.current_time() + hold_s(call, self._polls)
         self._polls += 1
         try:
-            return await self._wait_for_news(call, until)
+            return await self._wait_for_update(call, until)
         finally:
             self._polls -= 1
 
-    async def _wait_for_news(self, call: TrustCall, until: float) -> AgentTrust:
+    async def _wait_for_update(self, call: TrustCall, until: float) -> AgentTrust:
         while True:
             trust = trust_of(self._store, self._unix_time_s(), self._given())
-            if is_news(trust, call.known_index, call.cluster_id) or trio.current_time() >= until:
+            if should_replace_trust(trust, call.known_index, call.cluster_id) or trio.current_time() >= until:
                 return trust
             if trust.index == call.known_index:
                 with trio.move_on_at(until):
@@ -235,8 +235,8 @@ class Introductions:
         call = self._authority.introduction(datacenter)
         for server in servers:
             try:
-                said = await self._pool.call(server.address, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S)
-                response = decode_result(call, said)
+                reply = await self._pool.call(server.address, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S)
+                response = decode_result(call, reply)
                 await self._authority.know(datacenter, OtherDatacenter(response.roots, is_mutual=response.knows_caller))
             except MeshError as error:
                 _LOG.debug(

@@ -11,7 +11,7 @@ from functools import cache
 
 from agent.definitions.entry_shapes import Always, Kept, Named, Object, Shape
 from agent.parsing.notices import reject_or_warn
-from agent.parsing.strict_json import Block, MalformedJson, UnknownField, missing_unit, says_nothing, text_as_written
+from agent.parsing.strict_json import Block, MalformedJson, UnknownField, is_zero_value, missing_unit, text_as_written
 from mesh.errors import listed
 from mesh.model.duration import format_duration, parse_duration_ns
 from mesh.traffic.rule_checks import quoted
@@ -48,7 +48,7 @@ class EntryDecoder:
             name = names.get(key.replace("_", "").lower())
             if name is None:
                 # Ignore empty unknown fields, which newer Consul clients always send. In a file they are typos.
-                if isinstance(values, Block) or not says_nothing(value):
+                if isinstance(values, Block) or not is_zero_value(value):
                     unknown.append(key)
             elif name not in given or key == name:
                 given[name] = value

@@ -62,7 +62,7 @@ class Link:
         self._wanted_at = dict.fromkeys(self._table.services.get(self._origin, ()), trio.current_time())
         self._followers: dict[str, trio.CancelScope] = {}
         self._received: dict[str, tuple[ServiceHealth, ...] | None] = {}  # not stored yet; None removes the service
-        self._has_news = trio.Event()
+        self._has_update = trio.Event()
         self._is_reachable = trio.Event()
         self._roots_query = trio.CancelScope()
 
@@ -79,7 +79,7 @@ class Link:
             return
         self._wanted_at[service] = trio.current_time()
         if is_new:
-            self._has_news.set()
+            self._has_update.set()
 
     async def run(self) -> None:
         """Follow the datacenter and store its changes, until cancelled."""
@@ -87,7 +87,7 @@ class Link:
             nursery.start_soon(self._follow_roots)
             nursery.start_soon(self._follow, ListMeshGateways(), self._take_gateways)
             while True:
-                self._has_news = trio.Event()
+                self._has_update = trio.Event()
                 self._adjust_followers(nursery)
                 try:
                     await self._store()
@@ -96,7 +96,7 @@ class Link:
                     await trio.sleep(RETRY_S)
                     continue
                 with trio.move_on_after(EXPIRY_INTERVAL_S):
-                    await self._has_news.wait()
+                    await self._has_update.wait()
                 await trio.sleep(WRITE_INTERVAL_S)
 
     # -- reading
@@ -177,12 +177,12 @@ class Link:
 
     def _change(self, cluster: RemoteCluster) -> None:
         self._cluster = cluster
-        self._has_news.set()
+        self._has_update.set()
 
     def _take_instances(self, service: str, rows: tuple[ServiceHealth, ...]) -> None:
         if service in self._followers:
             self._received[service] = rows
-            self._has_news.set()
+            self._has_update.set()
 
     # -- writing
 

@@ -122,7 +122,7 @@ class GossipDriver:
         self._nursery: trio.Nursery | None = None
         self._pump_scope = trio.CancelScope()
         self._left = trio.Event()
-        self._told: dict[int, trio.Event] = {}
+        self._broadcast_done: dict[int, trio.Event] = {}
         self._queries: dict[int, QueryResult] = {}
         self._inbound = 0
         self._inbound_from: Counter[str] = Counter()
@@ -237,12 +237,12 @@ class GossipDriver:
         """
         token = self._node.force_leave(name, prune=prune, now=trio.current_time())
         if token:
-            self._told[token] = trio.Event()
+            self._broadcast_done[token] = trio.Event()
         self._flush()
         if token:
             with trio.move_on_after(self._config.broadcast_timeout_s):
-                await self._told[token].wait()
-            self._told.pop(token, None)
+                await self._broadcast_done[token].wait()
+            self._broadcast_done.pop(token, None)
         return token is not None
 
     def fire_event(self, name: str, payload: bytes) -> None:
@@ -402,7 +402,7 @@ class GossipDriver:
                 case ConnectAndPing():
                     self._start_outbound(partial(self._ping, output))
                 case BroadcastFinished():
-                    event = self._told.get(output.token)
+                    event = self._broadcast_done.get(output.token)
                     if event is not None:
                         event.set()
                 case QueryAnswered():

@@ -90,7 +90,7 @@ class HttpConnection:
         self._head: RequestHead | None = None  # of the current request
         self._judged: Admitted | ApiResponse
         self._promised: tuple[RequestHead, Route, ApiRequest, Promise, float] | None = None
-        self._is_told = False  # true once the promised result is ready
+        self._is_reply_ready = False  # true once the promised result is ready
         self._has_missed = False  # true if data may have arrived without a pending epoll event
         self._interruptible: trio.CancelScope | None = None
         self._draining = False
@@ -151,7 +151,7 @@ class HttpConnection:
         """
         try:
             if self._promised is not None:
-                if not self._is_told:
+                if not self._is_reply_ready:
                     self._has_missed = True
                     return Seen.NOTHING
                 rest = self._keep_promise(*self._promised)
@@ -405,23 +405,23 @@ class HttpConnection:
             self._note_finished(head, route, start)
             return self._respond(head, request, reply)
         self._wait_for("handler", self._limits.handler_s)
-        if isinstance(reply, Promise) and reply.begin(self._tell):
+        if isinstance(reply, Promise) and reply.begin(self._on_reply_ready):
             self._promised = head, route, request, reply, start
             return None
         return self._respond_when_ready(head, route, request, reply, start)
 
-    def _tell(self) -> None:
+    def _on_reply_ready(self) -> None:
         """Record that a handler's pending reply is ready, and make the poller send the response soon.
 
         This method is the completion callback that is passed to `Promise.begin`.
         """
-        self._is_told = True
+        self._is_reply_ready = True
         self._watchers.arrivals.look_soon(self._descriptor)
 
     def _keep_promise(
         self, head: RequestHead, route: Route, request: ApiRequest, promise: Promise, start: float
     ) -> Rest | None:
-        self._promised, self._is_told = None, False
+        self._promised, self._is_reply_ready = None, False
         reply = begin(promise.keep, request)
         if not isinstance(reply, ApiResponse):
             return self._respond_when_ready(head, route, request, reply, start)

@@ -97,11 +97,11 @@ class Logins:
         if found is None:
             raise PermissionDenied(f"Permission denied: no binding rule of {method.name} grants this login anything")
         now_s = self._unix_time_s()
-        told = f": {json.dumps(call.meta, sort_keys=True)}" if call.meta else ""
+        meta_text = f": {json.dumps(call.meta, sort_keys=True)}" if call.meta else ""
         token = AclToken(
             self._new_uuid(),
             self._new_uuid(),
-            f"token created via login{told}",
+            f"token created via login{meta_text}",
             found.grants,
             found.roles,
             is_local=method.token_locality != "global",

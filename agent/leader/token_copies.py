@@ -22,7 +22,7 @@ from agent.system.backoff import Backoff
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.acl.rights import only_in
 from mesh.errors import Code, DatacenterAway, MeshError, NotFound, Refused, UnknownToken
-from mesh.model.acl import AclAuthMethod, AclKind, AclNews, AclRole, AclRow, AclSource, AclToken
+from mesh.model.acl import AclAuthMethod, AclKind, AclRole, AclRow, AclSource, AclToken, AclUpdates
 from mesh.model.command import AclCopy, AclSet, Applied, Command, CommandResult
 from mesh.model.formats import knows
 from mesh.model.query import FindAclToken, ListAcl, ReadOptions
@@ -122,17 +122,17 @@ class TokenCopies:
 
     async def _follow(self) -> None:
         """Long-poll the primary datacenter for ACL changes and commit them locally, until a call fails."""
-        copying, is_heard = Copying(), False
+        copying, has_received = Copying(), False
         while True:
             known = self._store.acl.source
-            told = await self._primary().ask(AclNewsCall(known, copying.after, at_once=not is_heard))
-            is_heard = True
-            told = told or AclNews(known)
-            told = replace(told, source=self._storable(told.source))
-            offered = _primary_of(replace(told.source, datacenter=self.name))
-            await self.pause.require_none(offered, partial(self._require_continuous, known, offered, told.source))
+            updates = await self._primary().ask(AclNewsCall(known, copying.after, at_once=not has_received))
+            has_received = True
+            updates = updates or AclUpdates(known)
+            updates = replace(updates, source=self._storable(updates.source))
+            offered = _primary_of(replace(updates.source, datacenter=self.name))
+            await self.pause.require_none(offered, partial(self._require_continuous, known, offered, updates.source))
             table = self._store.acl
-            command = copying.take(table.rows, table.copies, table.source, told)
+            command = copying.take(table.rows, table.copies, table.source, updates)
             if command.rows or command.gone or command.source != table.source:
                 await self._writes.commit(command)
             if copying.after is None:

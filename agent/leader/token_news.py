@@ -7,13 +7,13 @@ import trio
 from agent.rpc.calls import AclNewsCall
 from agent.state.watches import Watches
 from mesh.errors import AclDisabled, NoLeader, Refused
-from mesh.model.acl import AclNews, AclSource
-from mesh.state.acl_copies import news
+from mesh.model.acl import AclSource, AclUpdates
+from mesh.state.acl_copies import next_updates
 from mesh.state.store import Store
 from mesh.state.watch import ACL
 
 
-class TokenNews:
+class AclUpdateFeed:
     """The handler of ACL replication requests from the leaders of secondary datacenters."""
 
     def __init__(
@@ -30,7 +30,7 @@ class TokenNews:
         self._datacenter = datacenter
         self._primary = primary
 
-    async def answer(self, call: AclNewsCall) -> AclNews | None:
+    async def answer(self, call: AclNewsCall) -> AclUpdates | None:
         """Serve a secondary datacenter's long poll: return the ACL changes that it has not replicated yet.
 
         Return None if there are no changes within `call.wait_s` seconds. Raises Refused if this datacenter is not the
@@ -51,7 +51,7 @@ class TokenNews:
             if not cluster_id:
                 raise NoLeader(f"datacenter {self._datacenter} is still initializing; try again")
             now = AclSource(cluster_id, table.index, self._datacenter, self._store.restore_id)
-            found = news(table.rows, table.recent, now, call.known, call.after)
+            found = next_updates(table.rows, table.recent, now, call.known, call.after)
             if found is not None or trio.current_time() >= until:
                 return found
             await self._watches.wait((ACL,), until=until)

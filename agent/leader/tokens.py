@@ -87,7 +87,7 @@ class TokenKeeper:
 
         Call this only after the leader has applied all Raft log entries from earlier terms.
         """
-        said = ""
+        logged = ""
         last: list[Change] = []
         while True:
             try:
@@ -104,11 +104,11 @@ class TokenKeeper:
                         _LOG.error(
                             "the leader's ACL update (%s) was rejected: %s", type(command).__name__, result.reason
                         )
-                last, said = due, ""
+                last, logged = due, ""
             except MeshError as error:
-                if str(error) != said and not isinstance(error, NoLeader):
+                if str(error) != logged and not isinstance(error, NoLeader):
                     _LOG.warning("cannot initialize ACLs or delete expired ACL tokens; retrying: %s", error)
-                said = str(error)
+                logged = str(error)
                 await trio.sleep(SETTLE_INTERVAL_S if isinstance(error, NoLeader) else RETRY_INTERVAL_S)
 
     def _due(self) -> Iterator[Change]:

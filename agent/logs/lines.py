@@ -146,8 +146,8 @@ class LineWriter:
         try:
             self._target.write(lines)
         except OSError as error:
-            is_news, self._problem = not self._problem, str(error)
-            if is_news:
+            is_new, self._problem = not self._problem, str(error)
+            if is_new:
                 _LOG.error("%s: %s; log lines are lost until this is fixed", self._target, error)
         else:
             self._problem = ""

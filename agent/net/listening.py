@@ -56,7 +56,7 @@ def listeners(family: socket.AddressFamily) -> Iterator[Listener]:
         yield Listener(bound, port, user_id, any(attributes(message[_MESSAGE_BYTES:]).get(_V6_ONLY, b"")))
 
 
-def unheard(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[str, int]]:
+def without_listener(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[str, int]]:
     """Return the (IP address, port) pairs in `addresses` that belong to this host but have no TCP listener.
 
     Returns an empty set if the kernel cannot list the listening sockets.

@@ -257,14 +257,14 @@ def snake_case(name: str) -> str:
     return _WORD_START.sub("_", name).lower()
 
 
-def says_nothing(value: object) -> bool:
+def is_zero_value(value: object) -> bool:
     """Return True if the value is null, false, 0, "" or a non-empty object that contains only such values.
 
     An unknown field of an API body is ignored if it has such a value. `{}` and `[]` return False, because they may be
     an intended setting with a misspelled name.
     """
     if isinstance(value, dict):
-        return bool(value) and all(map(says_nothing, value.values()))
+        return bool(value) and all(map(is_zero_value, value.values()))
     return value in (None, False, 0, "")
 
 
@@ -308,7 +308,7 @@ class Fields:
             lowered = given.lower()
             name = spellings.get(lowered) or (aliases or {}).get(lowered)
             if name is None:
-                if not self._is_of_file and says_nothing(member):
+                if not self._is_of_file and is_zero_value(member):
                     continue  # clients of a newer Consul send new fields with zero values
                 raise UnknownField(given, names)
             if name in self._values:

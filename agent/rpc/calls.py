@@ -17,7 +17,7 @@ from mesh.authz.observed import ObservedListener
 from mesh.coordinate import Coordinate
 from mesh.errors import ProtocolError
 from mesh.gossip.internal_queries import KeyAction
-from mesh.model.acl import AclKey, AclNews, AclSource, AclToken, Default, GatewayScope, Rule
+from mesh.model.acl import AclKey, AclSource, AclToken, AclUpdates, Default, GatewayScope, Rule
 from mesh.model.agent_tls import AgentRole, AgentTrust
 from mesh.model.ca import CaConfig, IssuedLeaf
 from mesh.model.change import Journal
@@ -285,7 +285,7 @@ class ResolveTokenCall(LeaderCall[ResolvedToken], frozen=True, tag="resolve_toke
         return "ResolveTokenCall(...)"
 
 
-class AclNewsCall(LeaderCall[AclNews | None], frozen=True, tag="acl_news"):
+class AclNewsCall(LeaderCall[AclUpdates | None], frozen=True, tag="acl_news"):
     """A long poll for ACL replication. It asks for changes to global ACL data since `known`, the last replicated index.
 
     The server responds on a change, or with None after 10 seconds, or immediately if `at_once` is true. A full sync is

@@ -85,12 +85,12 @@ class Synchronizer:
         # This node's last known catalog content; None if it must be read first.
         self._known: _Known | None = None
         self._last_known: _Known | None = None  # like `_known`, but survives failures
-        self._news = state.track()
+        self._updates = state.track()
         self._unread: dict[str, None] = {}  # keys that the full sync has not compared yet
         self._agreed: dict[str, _Rows] = {}  # rows that were found to be in sync
         # Services with `enable_tag_override`, as last written. Different tags in the catalog were set externally. None
         # until `run`, which assumes that the services present at start were already written.
-        self._told: dict[str, Service] | None = None
+        self._catalog_services: dict[str, Service] | None = None
         self._deferred_until: dict[str, float] = {}
         self._denied: dict[str, _Denial] = {}
         self._changed = trio.Event()
@@ -104,7 +104,7 @@ class Synchronizer:
 
     async def written(self) -> None:
         """Wait until this agent's services and checks are written to the catalog, or the sync fails or times out."""
-        over = self._next_round_over if self._news else self._round_over
+        over = self._next_round_over if self._updates else self._round_over
         if self._known is None:
             self._sync_within(0.0)
         self._changed.set()
@@ -126,7 +126,7 @@ class Synchronizer:
 
     def node_changed(self) -> None:
         """Schedule a catalog update of this node's own entry, for example after its metadata has changed."""
-        self._news[""] = None
+        self._updates[""] = None
         self._wake()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
@@ -135,8 +135,10 @@ class Synchronizer:
         unsubscribe = self._state.subscribe(self._wake, outputs=self._check_update_interval_s <= 0)
         try:
             self._full_sync_at = self._runtime.now()
-            if self._told is None:
-                self._told = {fold(one.service_id): one for one in self._state.services() if one.enable_tag_override}
+            if self._catalog_services is None:
+                self._catalog_services = {
+                    fold(one.service_id): one for one in self._state.services() if one.enable_tag_override
+                }
             task_status.started()
             while True:
                 self._changed = trio.Event()
@@ -212,14 +214,14 @@ class Synchronizer:
             if check is None:
                 del self._deferred_until[check_id]
             else:
-                self._news[fold(check.service_id)] = None
+                self._updates[fold(check.service_id)] = None
         for key, denial in list(self._denied.items()):
             if self._state.service(key) is None:
                 del self._denied[key]
             elif denial.retry_at <= now:
                 denial.retry_at = math.inf
-                self._news[key] = None
-        while self._news or self._unread:
+                self._updates[key] = None
+        while self._updates or self._unread:
             await self._write_round(known)
 
     async def _read(self) -> "_Known":
@@ -236,14 +238,14 @@ class Synchronizer:
         the agent restarted, and externally changed tags of services with `enable_tag_override`.
         """
         self._state.adopt_results(check for checks in known.checks.values() for check in checks.values())
-        told = self._told or {}
-        for key, service in tuple(told.items()):
+        catalog_services = self._catalog_services or {}
+        for key, service in tuple(catalog_services.items()):
             row, now = known.services.get(key), self._state.service(key)
             if now is None:
-                del told[key]
+                del catalog_services[key]
             elif now is service and row is not None and row.tags != now.tags:
                 self._state.adopt_tags(key, row.tags)
-                self._note_told(self._state.service(key))
+                self._record_catalog_tags(self._state.service(key))
         keys = dict.fromkeys(("", *known.services, *self._state.keys()))
         self._agreed = {key: self._agreed[key] for key in keys if key in self._agreed}
         self._unread = keys
@@ -257,9 +259,9 @@ class Synchronizer:
         indexes = tuple(check.modify_index for check in known.checks.get(key, {}).values())
         return self._state.service(key), self._state.checks_of(key), row.modify_index if row else 0, indexes
 
-    def _note_told(self, service: Service | None) -> None:
-        if service is not None and service.enable_tag_override and self._told is not None:
-            self._told[fold(service.service_id)] = service
+    def _record_catalog_tags(self, service: Service | None) -> None:
+        if service is not None and service.enable_tag_override and self._catalog_services is not None:
+            self._catalog_services[fold(service.service_id)] = service
 
     async def _write_round(self, known: "_Known") -> None:
         """Write all pending local changes to the catalog, then compare and write the next services of a full sync.
@@ -268,10 +270,10 @@ class Synchronizer:
         """
         self._round_over, self._next_round_over = self._next_round_over, trio.Event()
         try:
-            news = list(self._news)
-            self._news.clear()
-            for start in range(0, len(news), BATCH_SERVICES):
-                await self._write(known, news[start : start + BATCH_SERVICES])
+            updates = list(self._updates)
+            self._updates.clear()
+            for start in range(0, len(updates), BATCH_SERVICES):
+                await self._write(known, updates[start : start + BATCH_SERVICES])
             rows: dict[str, _Rows] = {}
             turn = Turn()
             for key in tuple(self._unread):
@@ -308,7 +310,7 @@ class Synchronizer:
         for _, together in itertools.groupby(commands, stage):
             await self._apply_all(known, tuple(together))
         for service in services:
-            self._note_told(service)
+            self._record_catalog_tags(service)
         await trio.lowlevel.checkpoint()  # yield, since thousands of services may need no write
         return len(commands)
 

@@ -110,7 +110,7 @@ class ClusterFacts:
         self._backend = backend
         self._rng = rng
         self._rule_index = rule_index or RuleIndex()
-        self._on_news = on_news
+        self._on_update = on_news
         self._on_entries = on_entries
         self._own: dict[str, dict[str, Service]] = {}  # this host's services, by folded name and then by ID
         self._own_homes: dict[str, str] = {}
@@ -134,7 +134,7 @@ class ClusterFacts:
         self._needs: dict[str, frozenset[bytes]] = {}  # by sidecar
         self._without_result: set[bytes] = set()
         self._changed: dict[bytes, None] = {}  # queries whose result may have changed
-        self._told = trio.Event()  # set when `_changed` may have new keys
+        self._has_changes = trio.Event()  # set when `_changed` may have new keys
         self._first_polls = 0  # number of polling tasks without a first result
         self._first_result = trio.Event()  # set when one of those tasks gets its result
 
@@ -167,7 +167,7 @@ class ClusterFacts:
             self._changed = new | self._changed  # first, as all sidecars wait for them
         else:
             self._changed.update(new)
-        self._told.set()
+        self._has_changes.set()
         for key in former - wanted.keys():
             watch = self._watches[key]
             watch.users.remove(proxy_id)
@@ -282,8 +282,8 @@ class ClusterFacts:
             if self._scoped:
                 nursery.start_soon(self._adapt_to_servers)
             while True:
-                await self._told.wait()
-                self._told = trio.Event()
+                await self._has_changes.wait()
+                self._has_changes = trio.Event()
                 turn = Turn()
                 while self._changed:
                     key = next(iter(self._changed))
@@ -368,7 +368,7 @@ class ClusterFacts:
 
         def changed() -> None:
             self._changed[key] = None
-            self._told.set()
+            self._has_changes.set()
 
         is_stored = result.meta.index and not isinstance(watch.query, DatacentersQuery)
         end = self._backend.tell_change(watch.query, result.meta.index, changed) if is_stored else None
@@ -389,7 +389,7 @@ class ClusterFacts:
                 else:
                     self._take_homes()
             self._take_input(watch.query, result.value)
-            self._on_news(watch.query, watch.users)
+            self._on_update(watch.query, watch.users)
         return end is not None
 
     def _take_input(self, query: ReadQuery[object], value: object) -> None:
@@ -444,7 +444,7 @@ class ClusterFacts:
             if self._must_retry:
                 self._must_retry = False
                 self._changed = dict.fromkeys(sorted(self._interrupted)) | self._changed
-                self._told.set()
+                self._has_changes.set()
 
     def _catch_up(self) -> None:
         """Read the scopes that have changed in the local state, but that `run` has not reached yet."""

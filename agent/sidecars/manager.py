@@ -20,7 +20,7 @@ from agent.ca.leaves import LeafManager
 from agent.credentials.store import Credentials
 from agent.jwks.key_sets import KeySets
 from agent.net.addresses import join_address
-from agent.net.listening import is_local, unheard
+from agent.net.listening import is_local, without_listener
 from agent.sidecars.certificates import SidecarCertificates
 from agent.sidecars.chains import Outdated
 from agent.sidecars.data_plane import DataPlane
@@ -116,7 +116,7 @@ class SidecarManager:
             backend,
             host.datacenter,
             rng,
-            on_news=self._heard,
+            on_news=self._on_query_update,
             on_entries=self._entries_changed,
             scoped=scoped,
             rule_index=rule_index,
@@ -189,7 +189,7 @@ class SidecarManager:
         # The kernel lists only the listeners of the agent's own network namespace.
         configs = (one for one in self._wanted.configs.values() if not one.network_namespace)
         inbound = [(one.service, one.inbound) for one in configs if one.inbound is not None]
-        nobody = unheard((one.local_address, one.local_port) for _, one in inbound)
+        nobody = without_listener((one.local_address, one.local_port) for _, one in inbound)
         return tuple(
             Silent(service, node, join_address((one.local_address, one.local_port)))
             for service, one in inbound
@@ -295,7 +295,7 @@ class SidecarManager:
     def _knows_default(self) -> bool:
         return self._intention_default is None or self._intention_default.policy is not None
 
-    def _heard(self, query: ReadQuery[object], proxy_ids: Set[str]) -> None:
+    def _on_query_update(self, query: ReadQuery[object], proxy_ids: Set[str]) -> None:
         if isinstance(query, ListVirtualIps) or (isinstance(query, MatchIntentions) and query.by == "source"):
             self._outdated |= proxy_ids  # the sidecars may now be allowed to call more services
             self._stale.set()
@@ -536,6 +536,6 @@ class SidecarManager:
 
 
 def _collision(config: SidecarConfig, key: ListenerKey, owner: str) -> str:
-    said = f"{key.address} port {key.port} is already in use by {owner}"
+    message = f"{key.address} port {key.port} is already in use by {owner}"
     transparent = any(one.role == "transparent" and one.bind_port == key.port for one in config.outbound)
-    return f"{said}; each sidecar needs its own TransparentProxy.OutboundListenerPort" if transparent else said
+    return f"{message}; each sidecar needs its own TransparentProxy.OutboundListenerPort" if transparent else message

@@ -42,18 +42,18 @@ class Registrations:
         self.declarations: dict[str, Declaration] = {}  # by ID, of the services that declare a namespace
         self._services = services
         self._known: dict[str, Service] = {}  # by folded ID
-        self._news = services.track()
-        self._news.update(dict.fromkeys(services.keys()))
+        self._updates = services.track()
+        self._updates.update(dict.fromkeys(services.keys()))
 
     def tokens_changed(self) -> None:
         """Read the tokens again at the next `look`: services from configuration files use a token of the agent."""
-        self._news.update(dict.fromkeys(map(fold, self.declarations)))
+        self._updates.update(dict.fromkeys(map(fold, self.declarations)))
 
     def look(self) -> list[Replaced]:
         """Return the services that have changed since the last call."""
         found: list[Replaced] = []
-        for key in tuple(self._news):
-            del self._news[key]
+        for key in tuple(self._updates):
+            del self._updates[key]
             former, service = self._known.pop(key, None), self._services.service(key)
             if service is not None:
                 self._known[fold(service.service_id)] = service

@@ -48,14 +48,14 @@ async def report(servers: Servers, usage: Usage, node: str) -> None:
 
 async def keep_reporting(servers: Servers, usage: Usage, node: str) -> NoReturn:
     """Report the ACL permissions that this agent's callers have used to the leader periodically, until cancelled."""
-    told, told_at = 0, 0.0
+    reported, reported_at = 0, 0.0
     while True:
         await trio.sleep(REPORT_S)
         changes, now = usage.changes, trio.current_time()
-        if changes == told and now < told_at + REPEAT_S:
+        if changes == reported and now < reported_at + REPEAT_S:
             continue
         try:
             await report(servers, usage, node)
         except MeshError:
             continue  # the next report is complete, so nothing is lost
-        told, told_at = changes, now
+        reported, reported_at = changes, now

@@ -11,7 +11,7 @@ from agent.checks.types.commands import run_command
 from agent.checks.types.result import Tail
 from agent.checks.types.runs import CheckRuns
 from agent.watches.definition import WatchDefinition
-from agent.watches.views import News, Progress
+from agent.watches.views import Progress, Update
 
 _LOG = logging.getLogger("mesh.watches")
 
@@ -64,14 +64,14 @@ class WatchHandlers:
         progress = Progress(watch.view)
         with scope:
             while True:
-                news = await self._next(watch, progress)
-                if news is not None:
+                update = await self._next(watch, progress)
+                if update is not None:
                     async with self._limiter:
-                        problem = await self._tell(watch, news)
+                        problem = await self._invoke_handler(watch, update)
                     if problem:
                         _LOG.warning("the handler of the watch of %s failed: %s", _name(watch), problem)
 
-    async def _next(self, watch: WatchDefinition, progress: Progress) -> News | None:
+    async def _next(self, watch: WatchDefinition, progress: Progress) -> Update | None:
         """Run the watch's next blocking query, retrying failures with backoff.
 
         Returns the data for the watch's handler, or None if the query result has not changed.
@@ -88,11 +88,15 @@ class WatchHandlers:
             _LOG.warning("the watch of %s failed, retrying in %g s: %s", _name(watch), wait_s, reason)
             await trio.sleep(wait_s)
 
-    async def _tell(self, watch: WatchDefinition, news: News) -> str:
+    async def _invoke_handler(self, watch: WatchDefinition, update: Update) -> str:
         """Invoke the watch's handler. Return an error message, or "" on success."""
         if not watch.args:
-            header = {**watch.http.header, "Content-Type": ("application/json",), "X-Consul-Index": (str(news.index),)}
-            request = msgspec.structs.replace(watch.http, header=header, body=news.encode().decode())
+            header = {
+                **watch.http.header,
+                "Content-Type": ("application/json",),
+                "X-Consul-Index": (str(update.index),),
+            }
+            request = msgspec.structs.replace(watch.http, header=header, body=update.encode().decode())
             result = await self._http.run(request, output_bytes_max=OUTPUT_BYTES_MAX)
             return "" if result.status == "passing" else result.output
         output = Tail(OUTPUT_BYTES_MAX)
@@ -101,8 +105,8 @@ class WatchHandlers:
                 watch.args,
                 output,
                 timeout_s=COMMAND_TIMEOUT_S,
-                given=news.encode(),
-                environment={"CONSUL_INDEX": str(news.index)},
+                given=update.encode(),
+                environment={"CONSUL_INDEX": str(update.index)},
             )
         except OSError as error:
             return f"cannot run {watch.args[0]}: {error.strerror}"

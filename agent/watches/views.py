@@ -115,7 +115,7 @@ def _unfiltered(kind: str, given: Mapping[str, str], tags: Sequence[str], *, pas
 
 
 @dataclass(frozen=True)
-class News:
+class Update:
     """The input for a watch's handler: the changed query result and its `X-Consul-Index`."""
 
     value: object
@@ -145,7 +145,7 @@ class Progress:
         """The parameters for the next request, which blocks until the result changes."""
         return {**self.view.params, **self._seen, "wait": _WAIT}
 
-    def hear(self, answer: object, headers: Mapping[str, str]) -> News | None:
+    def hear(self, answer: object, headers: Mapping[str, str]) -> Update | None:
         """Record a query response. Return the input for the watch's handler, or None if the response is unchanged."""
         self._failures = 0
         if "X-Consul-ContentHash" in headers:
@@ -158,7 +158,7 @@ class Progress:
         before, self._last, self._index = self._last, (answer,), index
         if before == self._last:
             return None
-        return News(self.view.news(answer, before[0] if before else None), index)
+        return Update(self.view.news(answer, before[0] if before else None), index)
 
     def fail(self) -> float:
         """Record a failed request and return the retry delay in seconds, which grows with each failure."""

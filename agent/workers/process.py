@@ -157,12 +157,12 @@ class _Start:
     def has_ended(self) -> bool:
         """Return True if the worker process has exited. Also store its process ID in `pid` once it has sent it."""
         try:
-            said = os.read(self._lifeline, 32)
+            received = os.read(self._lifeline, 32)
         except BlockingIOError:
             return False
-        if said:
-            self.pid = int(said)
-        return not said
+        if received:
+            self.pid = int(received)
+        return not received
 
     def end(self) -> None:
         """Kill the process if it is running."""

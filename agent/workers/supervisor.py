@@ -250,9 +250,9 @@ class WorkerSupervisor:
                 try:
                     await self._adoption.take_over(nursery)
                     if self._broker is not None:
-                        tell = self._subscribers.tell
+                        notify = self._subscribers.tell
                         await nursery.start(
-                            NamespaceFollower(self._broker, self._sockets, self._configurator, tell).run
+                            NamespaceFollower(self._broker, self._sockets, self._configurator, notify).run
                         )
                         if not self.running:
                             self._wanted.set()  # otherwise the first pod's start would wait for a worker's

@@ -128,7 +128,7 @@ def _require_node(store: Store, rights: Rights, node: Node, *, keeps_row: bool =
     If `keeps_row` is true, the registration leaves an existing node as it is, so only a new node needs the permission.
     """
     old = store.catalog.nodes.get(fold(node.node))
-    if old is None or not (keeps_row or _says_nothing_new(node, old)):
+    if old is None or not (keeps_row or _is_node_unchanged(node, old)):
         _require_node_written(store, rights, node)
 
 
@@ -144,7 +144,7 @@ def _require_node_written(store: Store, rights: Rights, node: Node) -> None:
         rights.require("node", "write", store.catalog.nodes[former].node)
 
 
-def _says_nothing_new(node: Node, old: Node) -> bool:
+def _is_node_unchanged(node: Node, old: Node) -> bool:
     return (node.address, node.node_id, node.tagged_addresses, node.meta, node.locality) == (
         old.address, old.node_id, old.tagged_addresses, old.meta, old.locality,
     )  # fmt: skip

@@ -110,8 +110,8 @@ def check_times(method: JwtMethod, claims: Mapping[str, object], now_s: float) -
     begins_s = times.get("nbf", times.get("iat", times.get("exp", 0.0) - method.not_before_leeway_s))
     ends_s = times.get("exp", max(times.get("iat", 0.0), times.get("nbf", 0.0)) + method.expiration_leeway_s)
     if now_s < begins_s - skew_s:
-        unsaid = "" if len(times) > 1 or "exp" not in times else ": without iat or nbf, NotBeforeLeeway applies"
-        raise InvalidJwt(f"Jwt not yet valid{unsaid}")
+        missing_claim = "" if len(times) > 1 or "exp" not in times else ": without iat or nbf, NotBeforeLeeway applies"
+        raise InvalidJwt(f"Jwt not yet valid{missing_claim}")
     if now_s > ends_s + skew_s:
         raise InvalidJwt("Jwt is expired")
 

@@ -352,7 +352,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.checks.types.docker": {"ANSWER_BYTES_MAX": "agent.checks.types.docker:RESPONSE_BYTES_MAX"},
     "agent.checks.types.result": {"why": "agent.net.reasons:why"},
     "agent.cli.common.failing_hops": {"ask_failing_hop": "agent.cli.common.failing_hops:find_failing_hop"},
+    "agent.cli.common.known_services": {"tell_unknown": "agent.cli.common.known_services:warn_unknown"},
     "agent.cli.common.output": {"counted": "mesh.errors:counted"},
+    "agent.cli.demo.logs": {"telling_lines": "agent.cli.demo.logs:error_lines"},
     "agent.cli.diagnosis.check": {"T": "mesh.wire:T"},
     "agent.cli.observability.signals_view": {
         "EdgeRow": "agent.analysis.traffic_metrics:EdgeRow",
@@ -362,9 +364,13 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Silent": "agent.analysis.traffic_metrics:Silent",
         "WARNING_SHARE": "agent.analysis.traffic_metrics:WARNING_SHARE",
     },
+    "agent.cli.security.agent_tls": {"tell_if_open": "agent.cli.security.agent_tls:warn_if_unprotected"},
     "agent.cluster.bootstrap": {"ANSWER_S": "agent.cluster.bootstrap:RESPONSE_S"},
     "agent.cluster.cluster_pinning": {"Allegiance": "agent.cluster.cluster_pinning:ClusterPinning"},
-    "agent.cluster.trust": {"AskedTrust": "agent.cluster.trust:RemoteTrust"},
+    "agent.cluster.trust": {
+        "AskedTrust": "agent.cluster.trust:RemoteTrust",
+        "is_news": "agent.cluster.trust:should_replace_trust",
+    },
     "agent.config.keys": {"FLAGS": "agent.config.flags:FLAGS", "Flag": "agent.config.flags:Flag"},
     "agent.config.unsupported": {"refusal": "agent.config.unsupported:unsupported_message"},
     "agent.dataplane.downstream.authorizer": {
@@ -449,6 +455,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.jwks.fetch": {"ask_address": "agent.jwks.fetch:request_url"},
     "agent.leader.logins": {"ASKED_AGAIN_S": "agent.leader.logins:REFETCH_S"},
     "agent.leader.token_copies": {"ANSWER_S": "agent.leader.token_copies:RESPONSE_S"},
+    "agent.leader.token_news": {"TokenNews": "agent.leader.token_news:AclUpdateFeed"},
     "agent.logs": {
         "AgentLog": "agent.logs.lines:AgentLog",
         "FLUSH_S": "agent.logs.lines:FLUSH_S",
@@ -466,7 +473,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.migrate.cluster": {"ApiError": "agent.http.api_client:ApiError"},
     "agent.migrate.source": {"CONNECT_DISABLED": "agent.parsing.error_texts:CONNECT_DISABLED"},
+    "agent.net.listening": {"unheard": "agent.net.listening:without_listener"},
     "agent.parsing.notices": {"refuse": "agent.parsing.notices:reject_or_warn"},
+    "agent.parsing.strict_json": {"says_nothing": "agent.parsing.strict_json:is_zero_value"},
     "agent.rpc.calls": {
         "BootstrapAnswer": "agent.rpc.calls:BootstrapResponse",
         "EdgesAsked": "agent.rpc.calls:EdgesRequest",
@@ -516,6 +525,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "WatchedState": "agent.state.watches:WatchedState",
         "Watches": "agent.state.watches:Watches",
     },
+    "agent.watches.views": {"News": "agent.watches.views:Update"},
     "agent.workers.supervisor": {"REPLACED_IDLE_S": "agent.workers.drainer:REPLACED_IDLE_S"},
     "mesh.acl.commands": {"refused_operations": "mesh.acl.commands:denied_operations"},
     "mesh.compat.json_fields": {
@@ -557,6 +567,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.http.receiver": {"Refusal": "mesh.http.receiver:InvalidMessage"},
     "mesh.jwt.callers": {"REFUSED_S": "mesh.jwt.callers:REJECTED_CACHE_S"},
     "mesh.jwt.tokens": {"TokenRefused": "mesh.jwt.tokens:InvalidJwt"},
+    "mesh.model.acl": {"AclNews": "mesh.model.acl:AclUpdates"},
     "mesh.model.claims": {"asked_claims": "mesh.model.claims:required_claims"},
     "mesh.model.query": {
         "Answer": "mesh.model.query:IndexedResult",
@@ -655,6 +666,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SignalsAsked": "mesh.signals.report:MetricsRequest",
         "answer": "mesh.signals.report:build_report",
     },
+    "mesh.state.acl_copies": {"news": "mesh.state.acl_copies:next_updates"},
     "mesh.state.queries": {"_ANSWERERS": "mesh.state.queries:_HANDLERS"},
     "mesh.traffic.consul": {
         "Chain": "mesh.traffic.chain:Chain",

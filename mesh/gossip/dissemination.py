@@ -52,7 +52,7 @@ class Dissemination:
         self._system = BroadcastQueue(bytes_max=self.message_bytes_max)
         self._user = BroadcastQueue(bytes_max=self.message_bytes_max)
         self._tokens = 0
-        self._told: dict[int, Callable[[float], None]] = {}
+        self._on_sent: dict[int, Callable[[float], None]] = {}
         self._scheduled = False
         self._gossiped_at = -math.inf
 
@@ -81,14 +81,14 @@ class Dissemination:
         by a newer message, or is dropped.
         """
         self._tokens += 1
-        self._told[self._tokens] = told
+        self._on_sent[self._tokens] = told
         return self._tokens
 
     def finish(self, token: int, now: float) -> None:
         """Call the completion callback of the broadcast with this token, unless it has already been called."""
-        told = self._told.pop(token, None)
-        if told is not None:
-            told(now)
+        on_sent = self._on_sent.pop(token, None)
+        if on_sent is not None:
+            on_sent(now)
 
     def send(self, endpoint: tuple[str, int], message: bytes) -> None:
         """Send a message without piggybacked broadcasts."""
@@ -155,7 +155,9 @@ class Dissemination:
     def _round(self, now: float) -> None:
         self._scheduled = False
         self._gossiped_at = now
-        targets = self._membership.next_peers(self._config.gossip_nodes, lambda record: self._hears(record, now))
+        targets = self._membership.next_peers(
+            self._config.gossip_nodes, lambda record: self._receives_broadcasts(record, now)
+        )
         for record in targets:
             rumours = self._take(self.message_bytes_max + COMPOUND_PART_BYTES, now)
             if not rumours:
@@ -165,7 +167,7 @@ class Dissemination:
         if targets:
             self.resume(now)
 
-    def _hears(self, record: NodeRecord, now: float) -> bool:
+    def _receives_broadcasts(self, record: NodeRecord, now: float) -> bool:
         """Return True if broadcasts should be sent to this node: it is live, or was declared dead only recently.
 
         A node that was wrongly declared dead must receive that message in order to refute it.

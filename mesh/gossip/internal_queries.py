@@ -20,7 +20,7 @@ KeyAction = Literal["install-key", "use-key", "remove-key", "list-keys"]
 _TEXT_BYTES_MAX = 1024
 _STATUS_NUMBERS = {"alive": 1, "leaving": 2, "left": 3, "failed": 4}
 # A response is limited to 1024 bytes. A key takes at most 46 bytes, and the other fields less than 100.
-_KEYS_TOLD_MAX = 18
+_KEYS_LISTED_MAX = 18
 
 
 class KeyResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,8 +115,12 @@ class InternalQueries:
             return KeyResponse(succeeded=False, text=f"{problem} (encryption not enabled)")
         if action == "list-keys":
             keys = tuple(base64.b64encode(key).decode() for key in keyring.keys)
-            text = "" if len(keys) <= _KEYS_TOLD_MAX else f"Only {_KEYS_TOLD_MAX} of {len(keys)} keys fit in a response"
-            return KeyResponse(succeeded=True, text=text, keys=keys[:_KEYS_TOLD_MAX], primary=keys[0])
+            text = (
+                ""
+                if len(keys) <= _KEYS_LISTED_MAX
+                else f"Only {_KEYS_LISTED_MAX} of {len(keys)} keys fit in a response"
+            )
+            return KeyResponse(succeeded=True, text=text, keys=keys[:_KEYS_LISTED_MAX], primary=keys[0])
         change = {"install-key": keyring.install, "use-key": keyring.use, "remove-key": keyring.remove}[action]
         try:
             if payload[:1] != bytes((SerfKind.KEY_REQUEST,)):

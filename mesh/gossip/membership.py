@@ -35,7 +35,7 @@ from mesh.gossip.suspicion import Suspicion, suspicion_min_s
 from mesh.gossip.timers import Timers
 
 # The minimum interval between replies to, or reports of, one node's stale or conflicting claims.
-_TELL_AGAIN_S = 1.0
+_RESEND_S = 1.0
 
 
 class MembershipObserver(Protocol):
@@ -76,7 +76,7 @@ class Membership:
         self._to_probe = Rotation(rng)
         self._ring = Ring(local.name)
         self._observes = False
-        self._to_tell = Rotation(rng)
+        self._to_notify = Rotation(rng)
         self._endpoints: dict[tuple[str, int], str] = {local.endpoint: local.name}
 
     def adopt(self, known: NodeRecord, now: float) -> NodeRecord:
@@ -100,7 +100,7 @@ class Membership:
         self.live_count += 1
         self._ring.changed()
         self._to_probe.add(record)
-        self._to_tell.add(record)
+        self._to_notify.add(record)
         return record
 
     def at(self, endpoint: tuple[str, int]) -> NodeRecord | None:
@@ -127,7 +127,7 @@ class Membership:
         Nodes are picked in rotation. A broadcast that is sent four times thus reaches four different nodes, and no
         member of a small pool misses it.
         """
-        return self._to_tell.take(count, suits)
+        return self._to_notify.take(count, suits)
 
     def entries(self, *, summary: bool) -> tuple[NodeStateEntry, ...]:
         """Return the node states to send to a peer in a push-pull (state sync), with this node's state first.
@@ -197,7 +197,7 @@ class Membership:
             self._refute(suspect.incarnation, suspect.accuser)
             return
         if not record.is_live:
-            self._tell_accuser(record, suspect, now)
+            self._notify_accuser(record, suspect, now)
         record.incarnation = suspect.incarnation
         if record.suspicion is not None:
             if self._is_credible(suspect.accuser) and record.suspicion.confirm(suspect.accuser):
@@ -283,7 +283,7 @@ class Membership:
         assert not record.is_live
         del self.records[name]
         self._to_probe.remove(record)
-        self._to_tell.remove(record)
+        self._to_notify.remove(record)
         if self._endpoints.get(record.endpoint) == name:
             del self._endpoints[record.endpoint]
 
@@ -305,7 +305,7 @@ class Membership:
         if record.state != NodeState.ALIVE:
             # A stale message, or a restart with too low an incarnation. Send the accusation so the node can refute it.
             accuser = record.name if record.state == NodeState.LEFT else self.local.name
-            self._tell_accusation(record, (host, alive.port), Dead(record.incarnation, record.name, accuser), now)
+            self._send_accusation(record, (host, alive.port), Dead(record.incarnation, record.name, accuser), now)
         return False
 
     def _may_move(self, record: NodeRecord, alive: Alive, now: float) -> bool:
@@ -354,7 +354,7 @@ class Membership:
         self.records[record.name] = record
         self._endpoints[record.endpoint] = record.name
         self._to_probe.add(record)
-        self._to_tell.add(record)
+        self._to_notify.add(record)
         return record
 
     def _move(self, record: NodeRecord, alive: Alive, host: str) -> None:
@@ -417,25 +417,25 @@ class Membership:
             record.timer.cancel()
             record.timer = None
 
-    def _tell_accusation(self, record: NodeRecord, endpoint: tuple[str, int], dead: Dead, now: float) -> None:
-        if dead.incarnation <= ACCUSED_INCARNATION_MAX and now - record.told_at >= _TELL_AGAIN_S:
+    def _send_accusation(self, record: NodeRecord, endpoint: tuple[str, int], dead: Dead, now: float) -> None:
+        if dead.incarnation <= ACCUSED_INCARNATION_MAX and now - record.told_at >= _RESEND_S:
             record.told_at = now
             self._observer.tell(endpoint, dead)
 
-    def _tell_accuser(self, record: NodeRecord, suspect: Suspect, now: float) -> None:
+    def _notify_accuser(self, record: NodeRecord, suspect: Suspect, now: float) -> None:
         """Tell the sender of a suspicion that the suspected node is already dead or has left.
 
         Otherwise the sender would report a graceful leave as a failure.
         """
         accuser = self.records.get(suspect.accuser)
-        if accuser is None or accuser is self.local or not accuser.is_live or now - record.told_at < _TELL_AGAIN_S:
+        if accuser is None or accuser is self.local or not accuser.is_live or now - record.told_at < _RESEND_S:
             return
         record.told_at = now
-        teller = record.name if record.state == NodeState.LEFT else self.local.name
-        self._observer.tell(accuser.endpoint, Dead(suspect.incarnation, record.name, teller))
+        sender = record.name if record.state == NodeState.LEFT else self.local.name
+        self._observer.tell(accuser.endpoint, Dead(suspect.incarnation, record.name, sender))
 
     def _conflict(self, record: NodeRecord, host: str, port: int, now: float) -> None:
-        if now - record.told_at >= _TELL_AGAIN_S:
+        if now - record.told_at >= _RESEND_S:
             record.told_at = now
             self._observer.name_conflicted(record, host, port)
 

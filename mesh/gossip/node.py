@@ -272,7 +272,7 @@ class GossipNode:
         summary = not join and self._exchanges_till_whole > 0
         self._exchanges_till_whole = self._exchanges_till_whole - 1 if summary else _SUMMARIES
         digest = self._membership.digest() if summary else b""
-        return self._push_pull_bytes(join=join, digest=digest, summary=summary, told=())
+        return self._push_pull_bytes(join=join, digest=digest, summary=summary, peer_states=())
 
     def receive_push_pull_reply(
         self, message: PushPull, source_host: str, now: float, *, ignore_history: bool = False
@@ -329,7 +329,9 @@ class GossipNode:
         intent = LeaveIntent(self._serf.clock.time, self._membership.local.name)
         self._serf.clock.increment()
         self._serf.apply_leave(intent, now)
-        self._when_told(self._declare_left, lambda token: self._traffic.queue_intent(intent, self._now, token=token))
+        self._after_broadcast(
+            self._declare_left, lambda token: self._traffic.queue_intent(intent, self._now, token=token)
+        )
 
     def force_leave(self, name: str, *, prune: bool, now: float) -> int | None:
         """Broadcast that the failed member `name` has left. If the member is in fact alive, it refutes this.
@@ -492,11 +494,13 @@ class GossipNode:
     def _push_pull_response(self, message: PushPull) -> bytes:
         digest = self._membership.digest() if message.digest else b""
         agreed = bool(digest) and digest == message.digest
-        return self._push_pull_bytes(join=message.join, digest=digest, summary=agreed, told=message.nodes)
+        return self._push_pull_bytes(join=message.join, digest=digest, summary=agreed, peer_states=message.nodes)
 
-    def _push_pull_bytes(self, *, join: bool, digest: bytes, summary: bool, told: tuple[NodeStateEntry, ...]) -> bytes:
-        """Encode this node's member list for a push-pull. `told` holds the peer's entries, which are not sent back."""
-        known = set(told)
+    def _push_pull_bytes(
+        self, *, join: bool, digest: bytes, summary: bool, peer_states: tuple[NodeStateEntry, ...]
+    ) -> bytes:
+        """Encode this node's member list for a push-pull. The peer's own entries, `peer_states`, are omitted."""
+        known = set(peer_states)
         entries = tuple(entry for entry in self._membership.entries(summary=summary) if entry not in known)
         user_state = self._traffic.state(summary=summary)
         return self._stream_bytes(PushPull(join, entries, user_state, digest=digest))
@@ -572,7 +576,7 @@ class GossipNode:
     def _has_company(self) -> bool:
         return self._membership.live_count > (1 if self._membership.local.is_live else 0)
 
-    def _when_told(self, action: Callable[[float], None], queue: Callable[[int], None]) -> None:
+    def _after_broadcast(self, action: Callable[[float], None], queue: Callable[[int], None]) -> None:
         """Call `queue(token)` to broadcast, then `action` when that ends or times out (now, if there are no peers)."""
 
         def told(at: float) -> None:
@@ -588,7 +592,7 @@ class GossipNode:
 
     def _declare_left(self, now: float) -> None:
         self._membership.leaving = True
-        self._when_told(self._propagate, lambda token: self._membership.declare_left(now, token=token))
+        self._after_broadcast(self._propagate, lambda token: self._membership.declare_left(now, token=token))
 
     def _propagate(self, now: float) -> None:
         # Keep answering probes from members that have not seen the leave yet, or they would report a failure.

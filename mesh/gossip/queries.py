@@ -179,10 +179,10 @@ class Queries:
         found = self._open.get(answer.identity)
         if found is None or found.query.time != answer.time:
             return
-        heard = found.acked if answer.is_ack else found.answered
-        if answer.node in heard or answer.node not in self._members:
+        received = found.acked if answer.is_ack else found.answered
+        if answer.node in received or answer.node not in self._members:
             return
-        heard.add(answer.node)
+        received.add(answer.node)
         self._emit(QueryAnswered(answer.identity, answer.node, None if answer.is_ack else answer.payload))
         if not answer.is_ack:
             found.awaited.discard(answer.node)

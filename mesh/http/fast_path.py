@@ -245,8 +245,12 @@ def _read_name(spelling: bytes) -> bytes:
 def _judge(name: bytes, value: bytes, *, of_request: bool) -> _Line | None:
     pair = (name, value)
     if name == b"connection":
-        told = value.lower()
-        return _Line(_CLOSE if told == b"close" else _KEEP_ALIVE, pair) if told in (b"close", b"keep-alive") else None
+        lowered = value.lower()
+        return (
+            _Line(_CLOSE if lowered == b"close" else _KEEP_ALIVE, pair)
+            if lowered in (b"close", b"keep-alive")
+            else None
+        )
     if name == b"content-length":
         return _Line(_LENGTH, pair, int(value)) if value.isdigit() and len(value) <= 15 else None
     if name == b"transfer-encoding":

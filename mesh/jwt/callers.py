@@ -34,7 +34,7 @@ class Identified:
     rule does not reject requests.
     """
 
-    __slots__ = ("_added", "_claims", "_queries", "_taken", "_tokens", "_told", "problem", "refusal", "until_s")
+    __slots__ = ("_added", "_claims", "_jwt_headers", "_queries", "_taken", "_tokens", "problem", "refusal", "until_s")
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Identified:
         self.refusal = refusal
         self.problem = problem
         self.until_s = until_s
-        self._told = told
+        self._jwt_headers = told
         self._taken = frozenset((place.name.encode(), raw) for place, raw, _ in taken if place.kind == "header")
         self._queries = _names(taken)
         self._tokens = _names(found)
@@ -75,11 +75,16 @@ class Identified:
         Validated JWTs are removed, unless their issuer's rule forwards them. The headers that are configured to carry
         JWT claims are added. Any such headers that the client sent are removed first, so that claims cannot be spoofed.
         """
-        told, taken = self._told, self._taken
-        if not self._added and not taken and not self._queries and (not told or _has_none(request.headers, told)):
+        jwt_headers, taken = self._jwt_headers, self._taken
+        if (
+            not self._added
+            and not taken
+            and not self._queries
+            and (not jwt_headers or _has_none(request.headers, jwt_headers))
+        ):
             return request
         passed = request.copy()
-        kept = [pair for pair in request.headers if not _is_of(pair[0], told) and pair not in taken]
+        kept = [pair for pair in request.headers if not _is_of(pair[0], jwt_headers) and pair not in taken]
         passed.headers = (*kept, *self._added)
         if self._queries:
             passed.query = _without(passed.query, self._queries)
@@ -153,13 +158,13 @@ class Callers:
                 self._headers[name] = (*self._headers.get(name, ()), place)
         self._queries = {place.name.encode(): place for place in places if place.kind == "query"}
         self._cookies = {place.name.encode(): place for place in places if place.kind == "cookie"}
-        self._told = frozenset(
+        self._jwt_headers = frozenset(
             name.encode()
             for rule in rules
             for name in (rule.payload_header, *(header for header, _ in rule.claim_headers))
             if name
         )
-        self._nobody = Identified(self._told)
+        self._nobody = Identified(self._jwt_headers)
         self._known = _Memory()
         self._refused = _Memory()  # separate, so that invalid JWTs cannot evict valid ones
 
@@ -209,7 +214,7 @@ class Callers:
     def _judge(self, found: tuple[_Found, ...], now_s: float) -> Identified:
         if len(found) > TOKENS_MAX:
             too_many = InvalidJwt(f"the request has more than {TOKENS_MAX} JWTs")
-            return Identified(self._told, refusal=too_many, found=found, until_s=now_s + REJECTED_CACHE_S)
+            return Identified(self._jwt_headers, refusal=too_many, found=found, until_s=now_s + REJECTED_CACHE_S)
         claims: dict[bytes, tuple[bytes, ...]] = {}
         taken: list[_Found] = []
         added: list[tuple[bytes, bytes]] = []
@@ -233,14 +238,14 @@ class Callers:
             is_known |= rule.refuses
             until_s = min(until_s, *(token.until_s for token in tokens))
             claims.update(self._claims(rule, tokens[0]))
-            added += _told(rule, tokens[0])
+            added += _jwt_headers(rule, tokens[0])
             if not rule.keeps:
                 taken += mine
         if rejection is not None and not is_known:
-            return Identified(self._told, refusal=rejection, found=found, until_s=until_s)
+            return Identified(self._jwt_headers, refusal=rejection, found=found, until_s=until_s)
         problem = "; ".join(dict.fromkeys(map(str, problems)))
         return Identified(
-            self._told, claims, problem=problem, found=found, taken=taken, added=tuple(added), until_s=until_s
+            self._jwt_headers, claims, problem=problem, found=found, taken=taken, added=tuple(added), until_s=until_s
         )
 
     def _claims(self, rule: TokenRule, token: Token) -> Iterable[tuple[bytes, tuple[bytes, ...]]]:
@@ -277,7 +282,7 @@ def _keys_of(rule: TokenRule) -> tuple[Key, ...]:
 _SAFE: Final = frozenset(range(0x20, 0x7F)) | frozenset(range(0x80, 0x100))
 
 
-def _told(rule: TokenRule, token: Token) -> Iterable[tuple[bytes, bytes]]:
+def _jwt_headers(rule: TokenRule, token: Token) -> Iterable[tuple[bytes, bytes]]:
     """Yield the headers that pass the JWT's payload and claims to the application."""
     if rule.payload_header:
         padding = b"=" * (-len(token.payload) % 4) if rule.payload_padded else b""

@@ -209,7 +209,7 @@ def key_of(row: AclRow) -> AclKey:
             assert_never(row)
 
 
-class AclNews(msgspec.Struct, frozen=True):
+class AclUpdates(msgspec.Struct, frozen=True):
     """A batch of ACL changes that the source datacenter sends to a replicating datacenter.
 
     `rows` holds the new and changed ACL objects, and `gone` the keys of deleted ones. `source` is the source cluster's

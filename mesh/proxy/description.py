@@ -163,8 +163,8 @@ def described_routes(table: RouteTable, *, proxy_id: str, listener: str, target:
 
 def _text(match: StringMatch) -> str:
     sign = {"exact": "=", "prefix": "^=", "suffix": "$=", "contains": "*=", "regex": "~"}
-    said = "present" if match.kind == "present" else f"{sign[match.kind]} {match.value}"
-    return f"{'not ' if match.invert else ''}{said}{' (ignoring case)' if match.ignore_case else ''}"
+    description = "present" if match.kind == "present" else f"{sign[match.kind]} {match.value}"
+    return f"{'not ' if match.invert else ''}{description}{' (ignoring case)' if match.ignore_case else ''}"
 
 
 def _path(match: PathMatch) -> str:

@@ -74,11 +74,11 @@ def grpc_response(status: int, body: bytes, headers: Headers, code: bytes = b"")
 
     `code` overrides the mapped status where gRPC has a more specific one.
     """
-    told = [pair for pair in headers if pair[0] != b"content-type"]
-    told += [(b"content-type", _GRPC), (b"grpc-status", code or grpc_status_of(status))]
+    kept_headers = [pair for pair in headers if pair[0] != b"content-type"]
+    kept_headers += [(b"content-type", _GRPC), (b"grpc-status", code or grpc_status_of(status))]
     if body:
-        told.append(_message(body))
-    return ResponseHead(200, tuple(told), 0)
+        kept_headers.append(_message(body))
+    return ResponseHead(200, tuple(kept_headers), 0)
 
 
 def grpc_trailers(status: bytes, text: str) -> Headers:

@@ -590,9 +590,9 @@ class Exchange(Attempt):
         if self.plan.filter_body is not None:
             body = self.plan.filter_body(body, ended=True)
         data = codec.send_response(head, self.request)
-        told = codec.send_body(body)  # empty in a response to HEAD
+        encoded_body = codec.send_body(body)  # empty in a response to HEAD
         self.bytes_sent = len(body) if response_has_body(self.request.method, head.status) else 0
-        self.near.write(data + told + codec.end())
+        self.near.write(data + encoded_body + codec.end())
         self._finish()
         self.near.exchange_done(close=codec.must_close)
 

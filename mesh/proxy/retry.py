@@ -109,9 +109,8 @@ class RetryRules:
     """
 
     __slots__ = (
-        "_base_s", "_derived", "_failures", "_grpc", "_header_names", "_matches", "_max_s", "_min_s",
-        "_ratelimited", "_statuses", "_telling", "hedge", "honor_retry_after", "per_try_timeout_s", "policy",
-        "retries",
+        "_base_s", "_derived", "_failures", "_grpc", "_header_names", "_matches", "_max_s", "_min_s", "_ratelimited",
+        "_relevant_headers", "_statuses", "hedge", "honor_retry_after", "per_try_timeout_s", "policy", "retries",
     )  # fmt: skip
 
     def __init__(
@@ -139,9 +138,9 @@ class RetryRules:
         self._header_names = frozenset(names if by_header else ())
         self._ratelimited = "envoy-ratelimited" in conditions
         # Headers that can trigger a retry with any status. If there are none, a successful response is not inspected.
-        self._telling = self._header_names | ({b"grpc-status"} if self._grpc else set())
-        if self._telling or self._matches or self._ratelimited:
-            self._telling |= {_RATELIMITED}
+        self._relevant_headers = self._header_names | ({b"grpc-status"} if self._grpc else set())
+        if self._relevant_headers or self._matches or self._ratelimited:
+            self._relevant_headers |= {_RATELIMITED}
         self._derived: dict[tuple[bytes | None, ...], RetryRules] = {}
 
     def after_failure(self, kind: FailureKind) -> bool:
@@ -155,17 +154,17 @@ class RetryRules:
 
     def after_response(self, head: ResponseHead) -> bool:
         """Return whether a response with this head is retriable."""
-        telling = self._telling
-        if telling:
+        relevant_headers = self._relevant_headers
+        if relevant_headers:
             for name, _ in head.headers:
-                if name in telling:
-                    return self._headers_say(head)
+                if name in relevant_headers:
+                    return self._has_retriable_header(head)
         elif head.status in self._statuses:
             # A rate-limited response is retried only with the condition `envoy-ratelimited`.
             return head.header(_RATELIMITED) is None
         return head.status in self._statuses or (bool(self._matches) and self._matched(head.headers))
 
-    def _headers_say(self, head: ResponseHead) -> bool:
+    def _has_retriable_header(self, head: ResponseHead) -> bool:
         headers = head.headers
         if head.header(_RATELIMITED) is not None:
             return self._ratelimited

@@ -351,8 +351,8 @@ def with_servable_upstreams(wanted: SidecarConfig, former: SidecarConfig | None)
 
 def _check_sockets(sidecars: Iterable[SidecarConfig], changed: Collection[Altered]) -> None:
     """Raise ConfigError if two listeners share an address and port. Only a changed sidecar can add a conflict."""
-    news = [new.sockets if old is None else new.sockets - old.sockets for old, new in changed]
-    gained = frozenset[ListenerKey]().union(*news)
+    new_sockets = [new.sockets if old is None else new.sockets - old.sockets for old, new in changed]
+    gained = frozenset[ListenerKey]().union(*new_sockets)
     having = [len(gained & sidecar.sockets) for sidecar in sidecars if not gained.isdisjoint(sidecar.sockets)]
     if sum(having) == len(gained) and all(len(new.sockets) == new.listening for _, new in changed):
         return

@@ -147,9 +147,9 @@ class _Judge:
                 return self._reject(keys, problem) if problem else value
             case Unsupported(advice=advice, harmless=harmless):
                 return _MISSING if value in harmless else self._reject(keys, advice)
-            case Noted(shape=inner, note=note, waits=waits, told=told):
+            case Noted(shape=inner, note=note, waits=waits, told=header_name):
                 kept = self.value(inner, value, keys)
-                if kept is not _MISSING and told:
+                if kept is not _MISSING and header_name:
                     self.notes.append(Remark(keys, note))
                 return _MISSING if waits else kept
             case Many():

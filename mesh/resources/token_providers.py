@@ -54,9 +54,9 @@ def jwt_provider(entry: ConfigEntry) -> Provider:
     else:
         source = _remote(remote, f"{body.where}.JSONWebKeySet.Remote.URI")
     forwarding = body.forwarding
-    told = forwarding.header_name
-    if told:
-        check_header_name(told, f"{forwarding.where}.HeaderName")
+    header_name = forwarding.header_name
+    if header_name:
+        check_header_name(header_name, f"{forwarding.where}.HeaderName")
     rule = TokenRule(
         provider=entry.name,
         issuer=body.issuer,
@@ -66,7 +66,7 @@ def jwt_provider(entry: ConfigEntry) -> Provider:
         skew_s=float(body.clock_skew_seconds),
         refuses=False,  # the intention decides
         keeps=any(one.header.forward for one in body.locations),
-        payload_header=told.lower(),
+        payload_header=header_name.lower(),
         payload_padded=forwarding.pad_forward_payload_header,
     )
     return Provider(rule, source)
@@ -215,10 +215,10 @@ def _jwt_rule(rule: Table) -> Provider:
     places = [_place("header", *header) for header in headers]
     places += [_place("query", name, "", f"{rule.where}.fromParams") for name in rule.texts("fromParams")]
     places += [_place("cookie", name, "", f"{rule.where}.fromCookies") for name in rule.texts("fromCookies")]
-    told = rule.text("outputPayloadToHeader")
+    header_name = rule.text("outputPayloadToHeader")
     claims = [(one.text("header"), one.text("claim"), one.where) for one in rule.tables("outputClaimToHeaders")]
     for name, where in (
-        (told, f"{rule.where}.outputPayloadToHeader"),
+        (header_name, f"{rule.where}.outputPayloadToHeader"),
         *((one[0], f"{one[2]}.header") for one in claims),
     ):
         if name:
@@ -234,7 +234,7 @@ def _jwt_rule(rule: Table) -> Provider:
             keys=_checked_keys(rule.text("jwks"), f"{rule.where}.jwks") if source is None else "",
             places=tuple(places) or USUAL_PLACES,
             keeps=rule.flag("forwardOriginalToken"),
-            payload_header=told.lower(),
+            payload_header=header_name.lower(),
             claim_headers=tuple((header.lower(), tuple(claim.split("."))) for header, claim, _ in claims),
             lists=(*_LISTS, *rule.texts("spaceDelimitedClaims")),
         ),

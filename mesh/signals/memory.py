@@ -72,9 +72,9 @@ class Memory:
         edges: dict[Edge, Counts] = {}
         for worker, shown in workers.items():
             before = self._counters.get(worker)
-            is_news = began_at is not None and (before is not None or shown.lived_s <= now - self._first_read_at)
+            is_new = began_at is not None and (before is not None or shown.lived_s <= now - self._first_read_at)
             self._counters[worker] = {(row.number, row.source): row.counts for row in shown.rows}
-            for row in shown.rows if is_news else ():
+            for row in shown.rows if is_new else ():
                 new = row.counts.since((before or {}).get((row.number, row.source), NOTHING))
                 if not new.is_empty:
                     edge = (row.source, row.destination, row.protocol)

@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from mesh.model.acl import (
     ANONYMOUS_SECRET,
     AclKey,
-    AclNews,
     AclPolicy,
     AclRole,
     AclRow,
     AclSource,
     AclToken,
+    AclUpdates,
     key_of,
     secret_digest,
 )
@@ -77,9 +77,9 @@ def belongs_elsewhere(rows: dict[AclKey, AclRow], copies: set[AclKey], command: 
     return False
 
 
-def news(
+def next_updates(
     rows: dict[AclKey, AclRow], recent: RecentChanges, now: AclSource, known: AclSource, after: AclKey | None
-) -> AclNews | None:
+) -> AclUpdates | None:
     """Return the next batch of ACL changes for a replicating datacenter, or None if it is up to date.
 
     `known` is the cluster ID and Raft index that the receiver has reached, and `now` is this cluster's ID and current
@@ -95,28 +95,28 @@ def news(
     size, last = 0, None
     for key in islice(keys, 0 if after is None else bisect_right(keys, after), None):
         if len(page) == PAGE_ROWS_MAX or size > PAGE_BYTES_MAX:
-            return AclNews(now, tuple(page), is_whole=True, last=last)
-        page.append(_told(rows[key]))
+            return AclUpdates(now, tuple(page), is_whole=True, last=last)
+        page.append(_replicated_form(rows[key]))
         size, last = size + _size(rows[key]), key
-    return AclNews(now, tuple(page), is_whole=True)
+    return AclUpdates(now, tuple(page), is_whole=True)
 
 
-def _changes(rows: dict[AclKey, AclRow], recent: RecentChanges, known: AclSource) -> AclNews | None:
+def _changes(rows: dict[AclKey, AclRow], recent: RecentChanges, known: AclSource) -> AclUpdates | None:
     found: dict[AclKey, AclRow | None] = {}
-    size, told = 0, known.index
+    size, sent_index = 0, known.index
     for index, key in recent.after(known.index):
-        if index != told and (len(found) >= PAGE_ROWS_MAX or size > PAGE_BYTES_MAX):
+        if index != sent_index and (len(found) >= PAGE_ROWS_MAX or size > PAGE_BYTES_MAX):
             break
         row = rows.get(key)
         found[key] = row if counts_elsewhere(row) else None
-        size, told = size + _size(row), index
+        size, sent_index = size + _size(row), index
     if not found:
         return None
-    there = tuple(_told(row) for row in found.values() if row is not None)
-    return AclNews(replace(known, index=told), there, tuple(key for key, row in found.items() if row is None))
+    there = tuple(_replicated_form(row) for row in found.values() if row is not None)
+    return AclUpdates(replace(known, index=sent_index), there, tuple(key for key, row in found.items() if row is None))
 
 
-def _told(row: AclRow) -> AclRow:
+def _replicated_form(row: AclRow) -> AclRow:
     if not isinstance(row, AclToken) or row.secret in ("", ANONYMOUS_SECRET):
         return row
     return replace(row, secret="", digest=secret_digest(row.secret) if _RANDOM.fullmatch(row.secret) else b"")
@@ -131,7 +131,7 @@ def planned_changes(
 ) -> tuple[PlannedChange, ...]:
     """Return the changes that the primary's full listing would make to `rows`, of which `copies` are replicated."""
     after = {key_of(row): row for row in listed}
-    before = {key: _told(row) for key, row in rows.items() if key in copies or key in after}
+    before = {key: _replicated_form(row) for key, row in rows.items() if key in copies or key in after}
     changes = []
     for key, row in sorted({**before, **after}.items()):
         old, new = (one and replace(one, create_index=0, modify_index=0) for one in (before.get(key), after.get(key)))
@@ -153,7 +153,7 @@ class Copying:
         self._begun: AclSource | None = None  # the source index of the first page; later changes are fetched again
         self._seen: set[AclKey] = set()
 
-    def take(self, rows: dict[AclKey, AclRow], copies: set[AclKey], source: AclSource, told: AclNews) -> AclCopy:
+    def take(self, rows: dict[AclKey, AclRow], copies: set[AclKey], source: AclSource, told: AclUpdates) -> AclCopy:
         """Return the Raft command that applies `told`, a batch of replicated ACL changes, in this datacenter.
 
         `rows` holds the local ACL objects, and `copies` the keys of those that were replicated. Objects that are
@@ -170,5 +170,5 @@ class Copying:
                 source, gone = self._begun, sorted(copies - self._seen)
                 self._begun, self._seen = None, set()
         self.after = told.last
-        news = tuple(row for key, row in arrived.items() if key not in copies or rows[key] != row)
-        return AclCopy(source, news, tuple(gone))
+        updates = tuple(row for key, row in arrived.items() if key not in copies or rows[key] != row)
+        return AclCopy(source, updates, tuple(gone))

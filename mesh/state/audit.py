@@ -46,7 +46,7 @@ class Audit:
         self._checksum = 0
         self._is_whole = True
         self._own: dict[int, int] = {}
-        self._heard: dict[int, dict[str, int]] = {}
+        self._received: dict[int, dict[str, int]] = {}
 
     def begin(self, index: int) -> None:
         """Restart the checksum of applied log entries after a snapshot at the Raft index `index` was installed.
@@ -73,18 +73,18 @@ class Audit:
         self.findings.append(Checksum(last_index, self._checksum))
         for old in [index for index in self._own if index <= last_index - _KEPT * AUDIT_ENTRIES]:
             del self._own[old]
-            self._heard.pop(old, None)
+            self._received.pop(old, None)
 
     def hear(self, report: AuditReport) -> None:
         """Compare another server's report with this server's checksum, and record any divergence."""
         own = self._own.get(report.last_index)
         if own is None:
             return  # this server did not apply the whole range, or the report is too old
-        heard = self._heard.setdefault(report.last_index, {})
-        if len(heard) < _SERVERS_MAX:
-            heard[report.server_id] = report.checksum
+        received = self._received.setdefault(report.last_index, {})
+        if len(received) < _SERVERS_MAX:
+            received[report.server_id] = report.checksum
         if report.checksum != own:
-            others = sum(checksum == report.checksum for checksum in heard.values())
+            others = sum(checksum == report.checksum for checksum in received.values())
             self.findings.append(Divergence(report.last_index, report.server_id, others > report.voters // 2))
 
 

@@ -171,7 +171,7 @@ class Store:
                 return self.kv.unlock(command, index, changed)
             case SessionCreate():
                 self.sessions.create(command.session, self.catalog, index, changed)
-                self._tell_checks(command.session, "passing", "in force", index, changed)
+                self._update_session_checks(command.session, "passing", "in force", index, changed)
             case SessionDestroy():
                 session = self.sessions.rows.get(command.session_id)
                 if session is not None:
@@ -288,11 +288,11 @@ class Store:
 
     def _end_session(self, session: Session, index: int, changed: set[WatchKey]) -> None:
         self.sessions.remove(session, index, changed)
-        self._tell_checks(session, "critical", "is invalid", index, changed)
+        self._update_session_checks(session, "critical", "is invalid", index, changed)
         self.kv.end_session(session, index, changed)
         self.prepared_queries.end_session(session.session_id, index, changed)
 
-    def _tell_checks(
+    def _update_session_checks(
         self, session: Session, status: CheckStatus, word: str, index: int, changed: set[WatchKey]
     ) -> None:
         """Set the status of the health checks that track this session by name, after it was created or has ended.

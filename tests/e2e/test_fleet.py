@@ -422,15 +422,15 @@ async def test_a_worker_with_the_first_protocol_gets_only_calls_that_it_supports
     listener = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
     await listener.bind(str(host.folder / "workers" / "1.sock"))
     listener.listen(1)
-    heard = []
+    received = []
 
     async def old_worker() -> None:
         sock, _ = await listener.accept()
         stream = trio.SocketStream(sock)
         reader = FrameReader(stream)
         while (data := await reader.read()) is not None:
-            heard.append(REQUESTS.decode(data))
-            match heard[-1]:
+            received.append(REQUESTS.decode(data))
+            match received[-1]:
                 case Ping():
                     await stream.send_all(frame(Pong(os.getpid(), 1.0, 7, "0.0.9", protocol=1)))
                 case Stats():
@@ -446,6 +446,6 @@ async def test_a_worker_with_the_first_protocol_gets_only_calls_that_it_supports
     assert not supervisor.fresh
     await supervisor.configure(host.config())
     await host.all_ready(supervisor, 1)
-    assert [type(request) for request in heard] == [Ping, Stats, Drain, Ping]
+    assert [type(request) for request in received] == [Ping, Stats, Drain, Ping]
     assert supervisor.workers[0].client.pid != os.getpid()
     assert await host.statuses() == {200}

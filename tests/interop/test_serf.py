@@ -205,10 +205,10 @@ async def test_five_mesh_and_five_serf_agents_interoperate(tmp_path):
         await serfs[0].wait_listening()
         killed = stack.enter_context(mesh_process("mesh5", f"{net}.15", f"{net}.1", (KEY,)))
         async with trio.open_nursery() as nursery:
-            heard: dict[str, list[GossipEvent]] = {f"mesh{n}": [] for n in range(1, 5)}
+            received: dict[str, list[GossipEvent]] = {f"mesh{n}": [] for n in range(1, 5)}
             meshes = [
                 ours(name, f"{net}.{n}", events, (KEY,), side="python")
-                for n, (name, events) in enumerate(heard.items(), start=11)
+                for n, (name, events) in enumerate(received.items(), start=11)
             ]
             for mesh in meshes:
                 await nursery.start(mesh.run)
@@ -218,7 +218,7 @@ async def test_five_mesh_and_five_serf_agents_interoperate(tmp_path):
             assert (await serfs[4].members())["mesh1"]["addr"] == f"{net}.11:7946"
 
             await change_tags(meshes, serfs)
-            await speak(meshes, serfs, heard)
+            await speak(meshes, serfs, received)
             await rotate_keys(meshes, serfs)
 
             # Graceful leaves, both ways.

@@ -37,12 +37,12 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     stored = await stored_entries(backend)
     stored |= proposed_entries(proposed, stored)
     compiler, located = ConfigCompiler(), Located(backend)
-    is_news = True
-    while is_news:
+    is_new = True
+    while is_new:
         config = await computed(stored, partial(compiler.compile, stored, located.homes))
         chains, invalid = await computed(stored, partial(_chains, config, datacenter))
         others = (name for chain in chains for name in other_spellings(chain, is_backend=True))
-        is_news = await located.read((*others, *(service for chain in chains for service in _services_of(chain))))
+        is_new = await located.read((*others, *(service for chain in chains for service in _services_of(chain))))
     instances = located.instances
     # Counting instances needs all of them.
     partly_hidden = {chain.service for chain in chains if not located.filtered.isdisjoint(_services_of(chain))}

@@ -198,7 +198,7 @@ class StateFamily(Endpoints):
         result = self._backend(request).read_at_once(query, options)
         if result is None:
             return None
-        meta = _told(request, result.meta) if result.meta.is_less else result.meta
+        meta = _visible_meta(request, result.meta) if result.meta.is_less else result.meta
         return result.value, ReadResult(meta, options)
 
     async def _read(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> tuple[QueryResultT, ReadResult]:
@@ -213,9 +213,9 @@ class StateFamily(Endpoints):
         options = request.read_options()
         if self._cache is not None and request.params.has("cached"):
             kept, use = await self._cache.read(query, options, datacenter=self._datacenter, token=request.token)
-            return kept.value, ReadResult(_told(request, kept.meta), options, use)
+            return kept.value, ReadResult(_visible_meta(request, kept.meta), options, use)
         result = await self._backend(request).read(query, options)
-        return result.value, ReadResult(_told(request, result.meta), options)
+        return result.value, ReadResult(_visible_meta(request, result.meta), options)
 
     def _respond_with_rows(
         self, request: ApiRequest, query: ReadQuery[tuple[RowT, ...]], shape: Callable[[RowT], ShapeT], kind: RowKind
@@ -342,7 +342,7 @@ def filtered_header(request: ApiRequest, *, is_filtered: bool) -> TextHeaders:
     return FILTERED_BY_ACLS if is_filtered and _has_token(request) else ()
 
 
-def _told(request: ApiRequest, meta: ReadMeta) -> ReadMeta:
+def _visible_meta(request: ApiRequest, meta: ReadMeta) -> ReadMeta:
     return replace(meta, is_less=False) if meta.is_less and not _has_token(request) else meta
 
 

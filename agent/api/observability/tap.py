@@ -66,7 +66,7 @@ async def stream_requests(
     """
     count = dropped = 0
     missing: tuple[str, ...] = ()
-    said_at = trio.current_time()
+    sent_at = trio.current_time()
     try:
         while True:
             lines: list[bytes] = []
@@ -86,10 +86,10 @@ async def stream_requests(
             if taken.missing != missing:
                 lines.append(_line({"Missing": taken.missing}))
             missing = taken.missing
-            if not lines and trio.current_time() - said_at > SILENCE_S:
+            if not lines and trio.current_time() - sent_at > SILENCE_S:
                 lines.append(b"\n")
             if lines:
-                said_at = trio.current_time()
+                sent_at = trio.current_time()
                 await send(b"".join(lines))
             if count_max and count >= count_max:
                 return

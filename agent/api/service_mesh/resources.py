@@ -202,9 +202,9 @@ class ResourcesApi(StateFamily):
         is_lenient, cas_index = request.params.flag("warn-only"), request.params.unsigned("cas")
         reading = await _read(_admitted_body(request))
         if reading.faults and not is_lenient:
-            raise InvalidRequest(_told([str(fault) for fault in reading.faults]))
+            raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
         if any(fault.controls_access for fault in reading.faults):
-            raise InvalidRequest(f"{_told([str(fault) for fault in reading.faults])}\n{NOT_DROPPED}")
+            raise InvalidRequest(f"{_format_errors([str(fault) for fault in reading.faults])}\n{NOT_DROPPED}")
         current = await self._current(request, reading.accepted)
         changes = [(accepted, _change(accepted.entry, current)) for accepted in reading.accepted]
         try:
@@ -284,7 +284,7 @@ class ResourcesApi(StateFamily):
         cas_index = request.params.unsigned("cas")
         reading = await _read(_admitted_body(request), names_only=True)
         if reading.faults:
-            raise InvalidRequest(_told([str(fault) for fault in reading.faults]))
+            raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
         current = await self._current(request, reading.accepted, is_deletion=True)
         there = [accepted.entry for accepted in reading.accepted if _key(accepted.entry) in current]
         if not await self._remove(
@@ -607,7 +607,7 @@ async def _proposed(body: bytes) -> list[ConfigEntry]:
     """Parse the manifests in a request body into config entries. Raise InvalidRequest if any manifest is invalid."""
     reading = await _read(body)
     if reading.faults:
-        raise InvalidRequest(_told([str(fault) for fault in reading.faults]))
+        raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
     return [accepted.entry for accepted in reading.accepted]
 
 
@@ -660,7 +660,7 @@ def _missing(name: str) -> str:
     return f"there is no resource {name}; names have the form kind/namespace/name"
 
 
-def _told(faults: Sequence[str]) -> str:
+def _format_errors(faults: Sequence[str]) -> str:
     more = len(faults) - FAULTS_MAX
     return "\n".join((*faults[:FAULTS_MAX], *([f"and {more} more"] if more > 0 else [])))
 

@@ -33,8 +33,8 @@ async def run_script(definition: CheckDefinition, *, output_bytes_max: int) -> C
     except OSError as error:
         return CheckResult("critical", f"{definition.script_args[0]}: {error.strerror}")
     if code is None:
-        said = f"\n\n{output.report}" if output.total_bytes else ""
-        return CheckResult("critical", f"Timed out ({format_duration(timeout_s)}) running check{said}")
+        output_text = f"\n\n{output.report}" if output.total_bytes else ""
+        return CheckResult("critical", f"Timed out ({format_duration(timeout_s)}) running check{output_text}")
     return CheckResult(exit_status(code), output.report)
 
 

@@ -30,8 +30,8 @@ def login(
 ) -> None:
     """Exchange a bearer token for an ACL token. Use the result with -token-file, and destroy it with `mesh logout`."""
     del kind
-    told = dict(one.partition("=")[::2] for one in meta)
-    if not all("=" in one for one in meta) or "" in told:
+    metadata = dict(one.partition("=")[::2] for one in meta)
+    if not all("=" in one for one in meta) or "" in metadata:
         raise click.UsageError("-meta needs KEY=VALUE")
     api = connect()
     try:
@@ -46,7 +46,7 @@ def login(
     sink = Path(token_sink_file)
     if not os.access(sink.parent, os.W_OK):  # check first, so that no token is created and then lost
         api.fail(f"cannot write {token_sink_file}: its directory does not exist or is not writable")
-    body = {"AuthMethod": method, "BearerToken": bearer, "Meta": told}
+    body = {"AuthMethod": method, "BearerToken": bearer, "Meta": metadata}
     token = api.call("POST", "/v1/acl/login", {}, body=json.dumps(body).encode()).json()
     try:
         replace_file(sink, token["SecretID"].encode())

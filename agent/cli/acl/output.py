@@ -45,12 +45,12 @@ def print_token(token: Row) -> None:
     _line("AccessorID", token, width=_TOKEN_WIDTH)
     _line("SecretID", token, width=_TOKEN_WIDTH)
     _line("Description", token, width=_TOKEN_WIDTH)
-    _say("Local", str(token.get("Local", False)).lower(), width=_TOKEN_WIDTH)
+    _print_field("Local", str(token.get("Local", False)).lower(), width=_TOKEN_WIDTH)
     if token.get("AuthMethod"):
-        _say("Auth Method", token["AuthMethod"], width=_TOKEN_WIDTH)
-    _say("Create Time", _time(token["CreateTime"]), width=_TOKEN_WIDTH)
+        _print_field("Auth Method", token["AuthMethod"], width=_TOKEN_WIDTH)
+    _print_field("Create Time", _time(token["CreateTime"]), width=_TOKEN_WIDTH)
     if token.get("ExpirationTime"):
-        _say("Expiration Time", _time(token["ExpirationTime"]), width=_TOKEN_WIDTH)
+        _print_field("Expiration Time", _time(token["ExpirationTime"]), width=_TOKEN_WIDTH)
     _indexes(token, width=_TOKEN_WIDTH)
     _print_granted(token)
     click.echo()
@@ -69,7 +69,7 @@ def print_policy(policy: Row) -> None:
     """Print a policy with its rules."""
     for name in ("ID", "Name", "Description"):
         _line(name, policy)
-    _say("Datacenters", ", ".join(_texts(policy.get("Datacenters"))))
+    _print_field("Datacenters", ", ".join(_texts(policy.get("Datacenters"))))
     _indexes(policy)
     click.echo("Rules:")
     click.echo(str(policy.get("Rules", "")).rstrip("\n"))
@@ -82,7 +82,7 @@ def print_entry(row: Row) -> None:
         if name in row:
             _line(name, row, indent=3)
     if "Datacenters" in row:
-        _say("Datacenters", ", ".join(_texts(row["Datacenters"])), indent=3)
+        _print_field("Datacenters", ", ".join(_texts(row["Datacenters"])), indent=3)
     _print_granted(row, indent=3)
 
 
@@ -103,20 +103,20 @@ def print_rule(rule: Row) -> None:
     click.echo()
 
 
-def _say(label: str, value: object, *, width: int = _WIDTH, indent: int = 0) -> None:
+def _print_field(label: str, value: object, *, width: int = _WIDTH, indent: int = 0) -> None:
     text = printable("" if value is None else str(value))
     click.echo(" " * indent + f"{label + ':':{width}}{text}".rstrip())
 
 
 def _line(name: str, row: Row, *, width: int = _WIDTH, indent: int = 0) -> None:
-    _say(name, row.get(name, ""), width=width, indent=indent)
+    _print_field(name, row.get(name, ""), width=width, indent=indent)
 
 
 def _indexes(row: Row, *, width: int = _WIDTH) -> None:
     if click.get_current_context().params.get("meta"):
         _line("Hash", row, width=width)
-        _say("Create Index", row["CreateIndex"], width=width)
-        _say("Modify Index", row["ModifyIndex"], width=width)
+        _print_field("Create Index", row["CreateIndex"], width=width)
+        _print_field("Modify Index", row["ModifyIndex"], width=width)
 
 
 def _time(text: Json) -> str:

@@ -117,7 +117,7 @@ class Api:
     def get(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response."""
         response = self.call("GET", path, params)
-        self._tell_hidden(response)
+        self._warn_if_filtered(response)
         return self._decoded(response)
 
     def aside(self, path: str, params: Params | None = None) -> Json:
@@ -134,7 +134,7 @@ class Api:
     def get_or_none(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response, or None for a 404."""
         response = self.call("GET", path, params, accept=(404,))
-        self._tell_hidden(response)
+        self._warn_if_filtered(response)
         return None if response.status_code == 404 else self._decoded(response)
 
     def put(self, path: str, params: Params | None = None, *, body: bytes | Json = b"") -> Json:
@@ -182,7 +182,7 @@ class Api:
                 text = f"{method} {path} timed out; check whether the agent at {self._shown} is overloaded or stopped"
             raise self._unreachable(error, text) from error
 
-    def _tell_hidden(self, response: httpx.Response) -> None:
+    def _warn_if_filtered(self, response: httpx.Response) -> None:
         """Print a note to stderr if the response is empty and ACL filtering may be the reason."""
         if response.content.strip() not in (b"", b"[]", b"{}"):
             return

@@ -10,10 +10,10 @@ from agent.cli.common.client import Api
 from mesh.errors import ConfigError
 from mesh.names import ServiceRef, fold, qualified_name
 
-_TOLD_MAX = 20
+_NOTES_MAX = 20
 
 
-def tell_unknown(api: Api, names: Iterable[str | ServiceRef], *, has_namespaces: bool = False) -> None:
+def warn_unknown(api: Api, names: Iterable[str | ServiceRef], *, has_namespaces: bool = False) -> None:
     """Print a note for each name, other than `*`, that is not a registered or declared service or a ServiceEntry host.
 
     A ServiceRef may also be registered under its qualified name, and with `has_namespaces` so may `NAME.NAMESPACE`.
@@ -30,12 +30,12 @@ def tell_unknown(api: Api, names: Iterable[str | ServiceRef], *, has_namespaces:
         others = {*_external_hosts(api), *_declared_services(api)}
         missing = [one for one in missing if spellings[one].isdisjoint(others)]
     unknown = list(dict.fromkeys(one.name for one in missing))
-    for name in unknown[:_TOLD_MAX]:
+    for name in unknown[:_NOTES_MAX]:
         close = difflib.get_close_matches(fold(name), known, n=1)
         hint = f" (did you mean {known[close[0]]}?)" if close else ""
         click.echo(f"Note: service {name} is not registered yet{hint}", err=True)
-    if len(unknown) > _TOLD_MAX:
-        click.echo(f"Note: {len(unknown) - _TOLD_MAX} more services are not registered", err=True)
+    if len(unknown) > _NOTES_MAX:
+        click.echo(f"Note: {len(unknown) - _NOTES_MAX} more services are not registered", err=True)
 
 
 def _spellings(service: ServiceRef, *, has_namespaces: bool) -> set[str]:

@@ -147,17 +147,17 @@ class _Holder:
     async def _hold(
         self, timeout_s: float, start: Callable[[], Awaitable[trio.Process]], nursery: trio.Nursery
     ) -> None:
-        self._say("Attempting lock acquisition")
+        self._print_verbose("Attempting lock acquisition")
         with trio.move_on_after(timeout_s) as waiting:
             await self._acquire()
         if waiting.cancelled_caught:
             self.problem = f"the lock was not free within {timeout_s:g} s"
             return
-        self._say("Lock acquired, starting the command")
+        self._print_verbose("Lock acquired, starting the command")
         self._child = await start()
         nursery.start_soon(self._monitor)
         self.command_status = await self._child.wait()
-        self._say(f"The command ended with status {self.command_status}, releasing the lock")
+        self._print_verbose(f"The command ended with status {self.command_status}, releasing the lock")
 
     async def _acquire(self) -> None:
         await _in_thread(self._lock.announce)
@@ -171,7 +171,7 @@ class _Holder:
                     return
                 index = 0
                 if (await self._read(index))[0] == rows:
-                    self._say("Waiting for the lock-delay after a lost holder")
+                    self._print_verbose("Waiting for the lock-delay after a lost holder")
                     await trio.sleep(_DELAY_RETRY_S)
 
     async def _read(self, index: int) -> tuple[list[Row], int]:
@@ -187,7 +187,7 @@ class _Holder:
                 failures += 1
                 if failures > self._retries:
                     raise
-                self._say(f"{error}\nTrying again")
+                self._print_verbose(f"{error}\nTrying again")
                 await trio.sleep(_MONITOR_RETRY_S)
 
     async def _monitor(self) -> None:
@@ -238,13 +238,13 @@ class _Holder:
     async def _end_child(self, child: trio.Process) -> None:
         if child.returncode is not None:
             return
-        self._say("Ending the command")
+        self._print_verbose("Ending the command")
         if not self.was_ended:
             self._signal(child, signal.SIGTERM)
         with trio.move_on_after(_GRACE_S):
             await child.wait()
             return
-        self._say(f"The command did not exit within {_GRACE_S:g} s, killing it")
+        self._print_verbose(f"The command did not exit within {_GRACE_S:g} s, killing it")
         self._signal(child, signal.SIGKILL)
         await child.wait()
 
@@ -264,10 +264,10 @@ class _Holder:
                 try:
                     await _in_thread(step)
                 except (CallFailed, Conflict) as error:
-                    self._say(str(error))
-            self._say("Lock released")
+                    self._print_verbose(str(error))
+            self._print_verbose("Lock released")
 
-    def _say(self, text: str) -> None:
+    def _print_verbose(self, text: str) -> None:
         if self._verbose:
             click.echo(text, err=True)
 

@@ -10,10 +10,10 @@ import click
 
 from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.flags import GoCommand, api_flags
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_json
 from agent.cli.common.signals import UNREAD_STATUS, end_by_signals, ended_by_reader
-from agent.watches.views import KINDS, MissingParameter, News, Progress, view_of
+from agent.watches.views import KINDS, MissingParameter, Progress, Update, view_of
 from mesh.errors import InvalidRequest
 
 
@@ -60,7 +60,7 @@ def watch(
         raise click.UsageError(str(error)) from error
     api = connect()
     if kind == "service":
-        tell_unknown(api, (given["service"],))
+        warn_unknown(api, (given["service"],))
     if not command:
         response = api.get_or_none(view.path, view.params) if view.may_be_missing else api.get(view.path, view.params)
         print_json(view.news(response, None))
@@ -69,12 +69,12 @@ def watch(
     progress = Progress(view)
     while True:
         with ended_by_reader():
-            news = _next(api, progress)
-        if news is not None:
-            _handle(api, command, news, shell=shell)
+            update = _next(api, progress)
+        if update is not None:
+            _handle(api, command, update, shell=shell)
 
 
-def _next(api: Api, progress: Progress) -> News | None:
+def _next(api: Api, progress: Progress) -> Update | None:
     """Run the watch's next blocking query, and return the new data, or None if nothing has changed.
 
     A failed request is printed and retried without limit, with increasing delays.
@@ -91,15 +91,15 @@ def _next(api: Api, progress: Progress) -> News | None:
             time.sleep(wait_s)
 
 
-def _handle(api: Api, command: Sequence[str], news: News, *, shell: bool) -> None:
-    environment = {**os.environ, "CONSUL_INDEX": str(news.index)}
+def _handle(api: Api, command: Sequence[str], update: Update, *, shell: bool) -> None:
+    environment = {**os.environ, "CONSUL_INDEX": str(update.index)}
     arguments = shell_arguments(command) if shell else list(command)
     try:
         child = subprocess.Popen(arguments, stdin=subprocess.PIPE, env=environment)
     except OSError as error:
         api.fail(f"cannot run {arguments[0]}: {error.strerror}")
     try:
-        child.communicate(news.encode())
+        child.communicate(update.encode())
     except BaseException:
         child.terminate()  # a handler does not outlive the watch
         raise

@@ -27,7 +27,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from agent.cli.common.flags import GoCommand
-from agent.cli.demo.logs import telling_lines
+from agent.cli.demo.logs import error_lines
 from agent.cli.security.agent_tls import TLS, uncertified
 from agent.http.api_client import AgentClient, AgentError, open_agent_client
 from agent.net.unix_peers import peer_of
@@ -167,8 +167,8 @@ class Demo:
 
     async def run(self) -> None:
         """Run all steps. Raise DemoFailed at the first step that fails."""
-        self._say(f"The web UI will be available in a moment: {self._agents[_CLIENTS[0]].address}/ui/")
-        self._say("Starting three server agents and two client agents")
+        self._print_step(f"The web UI will be available in a moment: {self._agents[_CLIENTS[0]].address}/ui/")
+        self._print_step("Starting three server agents and two client agents")
         for agent in self._agents.values():
             await self._start_agent(agent)
         leader = await self._wait_for_leader(set(_SERVERS))
@@ -183,10 +183,10 @@ class Demo:
         if denied.status_code != 403:
             raise DemoFailed("a write without an ACL token was not denied")
 
-        self._say("Starting web and two instances of api, registering them over HTTP")
+        self._print_step("Starting web and two instances of api, registering them over HTTP")
         await self._start_services()
         await self._wait("both sidecars of api to be healthy", self._both_healthy)
-        self._say(f"Starting a gateway in front of web: {self._url}")
+        self._print_step(f"Starting a gateway in front of web: {self._url}")
         await self._start_gateway()
         await self._wait("requests to reach api through the gateway and both sidecars", self._web_works)
         responses = await self._send_requests(200)
@@ -228,7 +228,7 @@ class Demo:
         return f"http://127.0.0.1:{self._gateway_port}/"
 
     async def _show_intention(self) -> None:
-        self._say("Denying web → api with an intention")
+        self._print_step("Denying web → api with an intention")
         params = {"source": "web", "destination": "api"}
         path = "/v1/connect/intentions/exact"
         await self._write("server-1", path, params, {"SourceType": "consul", "Action": "deny"})
@@ -236,14 +236,14 @@ class Demo:
         await self._wait("the intention to deny requests", self._is_web_denied)
         status, text = await self._call_web()
         self._note(f"denied after {_milliseconds(start)}: api's sidecar returned {status} {text!r}")
-        self._say("Removing the intention")
+        self._print_step("Removing the intention")
         await self._write("server-1", path, params, method="DELETE")
         start = trio.current_time()
         await self._wait("web to reach api again", self._web_works)
         self._note(f"allowed again after {_milliseconds(start)}")
 
     async def _show_failover(self, leader: str) -> None:
-        self._say(f"Killing the leader, {leader}, under {_REQUESTS_PER_S} requests a second")
+        self._print_step(f"Killing the leader, {leader}, under {_REQUESTS_PER_S} requests a second")
         load = _Load()
         async with trio.open_nursery() as nursery:
             for _ in range(_LOAD_TASKS):
@@ -437,7 +437,7 @@ class Demo:
                 lines = (self._folder / f"{name}.log").read_text(errors="replace").splitlines()[-5:]
                 raise DemoFailed(f"{name} ended with status {process.returncode}:\n" + "\n".join(lines))
 
-    def _say(self, text: str) -> None:
+    def _print_step(self, text: str) -> None:
         _print(self._console, f"[bold cyan]▸[/] {escape(text)}")
 
     def _note(self, text: str) -> None:
@@ -450,7 +450,7 @@ class Demo:
         token.write_text(self._token)
         client_flags = f"-http-addr={client} -token-file={token}"
         mesh = "mesh" if shutil.which("mesh") else os.path.relpath(Path(sys.executable).with_name("mesh"))
-        self._say("The demo is running; Ctrl-C stops it. Try:")
+        self._print_step("The demo is running; Ctrl-C stops it. Try:")
         self._note(f"web UI: {client}/ui/ (to make changes, sign in with the token in {token})")
         for line in (
             f"curl {self._url}",
@@ -566,7 +566,7 @@ async def _play(folder: Path, console: Console, *, once: bool) -> int:
 def _complain(error: DemoFailed, folder: Path) -> None:
     console = Console(stderr=True)
     _print(console, f"[bold red]The demo failed:[/] {escape(str(error))}")
-    for line in telling_lines(folder):
+    for line in error_lines(folder):
         _print(console, f"  {escape(line)}")
     if any(folder.iterdir()):
         _print(console, f"All logs are kept in {folder}")

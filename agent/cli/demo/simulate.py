@@ -116,8 +116,8 @@ def _draw(plan: SizingPlan, report: SizingReport, path: Path) -> None:
 
     figure = Figure(figsize=(8, 4.5), layout="constrained")
     axes = figure.subplots()
-    told = plan.crashes * (plan.nodes - plan.crashes)
-    shares = [100 * (number + 1) / max(told, 1) for number in range(len(report.notified_at_s))]
+    notifications = plan.crashes * (plan.nodes - plan.crashes)
+    shares = [100 * (number + 1) / max(notifications, 1) for number in range(len(report.notified_at_s))]
     axes.step([0.0, *report.notified_at_s], [0.0, *shares], where="post")
     axes.set(
         title=f"{plan.nodes} members, {plan.crashes} crash, {plan.loss:.0%} loss, seed {plan.seed}",

@@ -7,7 +7,7 @@ import click
 
 from agent.cli.common.client import Api, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoGroup, Pair, api_flags
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.service_mesh.exports import export, exported_services, imported_services
 from agent.net.addresses import split_address
 
@@ -83,7 +83,7 @@ def register(
     for definition in definitions:
         print_warnings(api.call("PUT", "/v1/agent/service/register", body=definition))
         click.echo(f"Registered service: {_field(definition, 'name')}")
-    tell_unknown(api, (name for definition in definitions for name in _upstreams(definition)))
+    warn_unknown(api, (name for definition in definitions for name in _upstreams(definition)))
 
 
 def _upstreams(value: Json) -> Iterator[str]:

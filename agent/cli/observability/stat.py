@@ -10,7 +10,7 @@ from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, connect
 from agent.cli.common.failing_hops import find_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_columns, print_json, printable
 from agent.cli.observability.signals_view import (
     SORTS,
@@ -68,7 +68,7 @@ def stat(*, service: str, sort: str, window: int, output_format: str, **_: objec
         near = {fold(name) for edge in edges_table(known, service).rows for name in edge.names} | {fold(service)}
         table = Table(table.headings, tuple(row for row in table.rows if row.key in near))
         if not table.rows:
-            tell_unknown(api, (service,))
+            warn_unknown(api, (service,))
             api.fail(f"no metrics for service {service}; `mesh stat` shows all services")
     show(api, known, table, sort)
 
@@ -91,7 +91,7 @@ def edges(*, service: str, sort: str, window: int, output_format: str, **_: obje
     except msgspec.ValidationError as error:
         api.fail(NOT_EXPECTED.format(error))
     if service and not known.edges:
-        tell_unknown(api, (service,))
+        warn_unknown(api, (service,))
         api.fail(f"no traffic to or from {service} in the last hour; check the service name")
     show(api, known, edges_table(known), sort)
 

@@ -93,8 +93,8 @@ class _Screen:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._refresh)
-                nursery.start_soon(self._hear_signals, nursery.cancel_scope)
-                await self._hear_keys()
+                nursery.start_soon(self._handle_signals, nursery.cancel_scope)
+                await self._read_keys()
                 nursery.cancel_scope.cancel()
         finally:
             self._terminal.leave()
@@ -121,14 +121,14 @@ class _Screen:
             self._draw()
             await trio.sleep(_REFRESH_S)
 
-    async def _hear_keys(self) -> None:
+    async def _read_keys(self) -> None:
         while True:
             self._draw()
             keys = await self._terminal.keys()
             if not keys or not all(self._live.press(key) for key in keys):
                 return
 
-    async def _hear_signals(self, scope: trio.CancelScope) -> None:
+    async def _handle_signals(self, scope: trio.CancelScope) -> None:
         ends = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
         with trio.open_signal_receiver(*ends, signal.SIGTSTP, signal.SIGWINCH) as received:
             async for number in received:

@@ -4,7 +4,7 @@ import click
 
 from agent.cli.common.client import Json, connect, segment
 from agent.cli.common.flags import GoGroup, Pair, api_flags, format_flag
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_columns, print_json, print_table
 from agent.cli.common.value_file import read_argument
 from agent.http.api_client import Params
@@ -72,7 +72,7 @@ def nodes(
         click.echo(f"No nodes match; {_IMPORTS_HINT}", err=True)
         return
     if not rows:
-        tell_unknown(api, (service or "",))
+        warn_unknown(api, (service or "",))
         click.echo("No nodes match; `mesh catalog nodes` without flags lists all.", err=True)
         return
     listed: list[list[str]] = []

@@ -7,7 +7,7 @@ import click
 from agent.cli.common.client import CallFailed, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
-from agent.cli.security.agent_tls import tell_if_open
+from agent.cli.security.agent_tls import warn_if_unprotected
 from mesh.errors import MeshError
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
@@ -69,7 +69,7 @@ def members(
     plain = ["Type", "Build", "Protocol", "DC", "Partition", "Segment", "Mesh"]  # scripts count Consul's columns
     dispensable = ("Partition", "Segment")
     print_table(["Node", "Address", "Status", *(["Tags"] if detailed else plain)], rows, dispensable=dispensable)
-    tell_if_open(api)
+    warn_if_unprotected(api)
 
 
 def _tags(member: dict[str, Json]) -> dict[str, str]:

@@ -9,7 +9,7 @@ from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.common.terminal import is_interactive
 from agent.cli.operations.usage import usage
-from agent.cli.security.agent_tls import tell_if_open
+from agent.cli.security.agent_tls import warn_if_unprotected
 
 
 @click.group(cls=GoGroup)
@@ -52,7 +52,7 @@ def list_peers(*, output_format: str, **_: object) -> None:
         rows.append([str(cell) for cell in row])
     headings = ["Node", "ID", "Address", "State", "Voter", "RaftProtocol", "Commit Index", "Trails Leader By"]
     print_table(headings, rows, dispensable=["RaftProtocol"])
-    tell_if_open(api)
+    warn_if_unprotected(api)
 
 
 def _commits(count: int) -> str:

@@ -121,10 +121,10 @@ class _Results:
 
     def follow(self, wait_s: float) -> None:
         """Print results until none arrives for `wait_s`, or for twice as long while a command is still running."""
-        index, heard_at, renewed_at = 0, time.monotonic(), time.monotonic()
+        index, received_at, renewed_at = 0, time.monotonic(), time.monotonic()
         while True:
             now = time.monotonic()
-            left_s = heard_at + wait_s * (2 if len(self.begun) > len(self.statuses) else 1) - now
+            left_s = received_at + wait_s * (2 if len(self.begun) > len(self.statuses) else 1) - now
             if left_s <= 0:
                 return
             if now - renewed_at > _RENEW_S:
@@ -142,7 +142,7 @@ class _Results:
             for name in sorted(set(names) - self._seen, key=lambda name: (name.endswith("/exit"), name)):
                 self._seen.add(name)
                 self._take(name)
-                heard_at = time.monotonic()
+                received_at = time.monotonic()
 
     def _take(self, name: str) -> None:
         node, _, what = name.partition("/")

@@ -41,7 +41,7 @@ def acl_summary(mode: dict[str, Json]) -> str:
     return "ACLs are enforced. Default policy: deny."
 
 
-def tell_if_open(api: Api) -> None:
+def warn_if_unprotected(api: Api) -> None:
     """Print a warning if agents can join the cluster without a certificate, but only if stderr is a terminal."""
     if not sys.stderr.isatty():
         return

@@ -36,7 +36,7 @@ class _Renewal(NamedTuple):
         return f"_Renewal(has_generated_root={self.has_generated_root})"
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     """Print to standard error: standard output is for the management token alone."""
     click.echo(text, err=True)
 
@@ -110,21 +110,21 @@ def _plan_renewal(api: Api, tls: dict[str, Json], *, otherwise: str, self_signed
 def _renew(api: Api, renewal: _Renewal, *, self_signed: bool = False) -> None:
     if renewal.has_generated_root:
         api.attempt("PUT", f"{TLS}/rotate", {"services": ""} | ({"self-signed": ""} if self_signed else {}))
-        _say("==> Services have a new root certificate. Their certificates are replaced gradually.")
-        _say("    If the old root's key has leaked, run `mesh connect ca retire` next.")
+        _print_progress("==> Services have a new root certificate. Their certificates are replaced gradually.")
+        _print_progress("    If the old root's key has leaked, run `mesh connect ca retire` next.")
     else:
-        _say("==> The root of services' certificates is your own and was kept; see `mesh connect ca`.")
+        _print_progress("==> The root of services' certificates is your own and was kept; see `mesh connect ca`.")
     if not renewal.gossip_keys:
-        _say("==> Gossip is not encrypted: set `encrypt` on all agents (`mesh keygen` makes a key).")
+        _print_progress("==> Gossip is not encrypted: set `encrypt` on all agents (`mesh keygen` makes a key).")
         return
     new = b64encode(secrets.token_bytes(32)).decode()
     for method in ("POST", "PUT"):  # every member installs the key before any member uses it
         api.attempt(method, KEYRING, renewal.keyring_params, body={"Key": new})
     for key in renewal.gossip_keys:
         api.attempt("DELETE", KEYRING, renewal.keyring_params, body={"Key": key})
-    _say("==> Gossip has a new key. Running agents store it in data_dir and ignore `encrypt` from now on.")
+    _print_progress("==> Gossip has a new key. Running agents store it in data_dir and ignore `encrypt` from now on.")
     command = "mesh keyring -list -local-only" if renewal.keyring_params else "mesh keyring -list"
-    _say(f"    `{command}` shows it, for agents that are stopped now or that join without a join token.")
+    _print_progress(f"    `{command}` shows it, for agents that are stopped now or that join without a join token.")
 
 
 @click.command("secure", cls=GoCommand)
@@ -158,16 +158,18 @@ def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
             raise _needs_token("`mesh secure -enforce`")
         progress = "`mesh secure` did not finish. Run it again, with the management token in CONSUL_HTTP_TOKEN."
         api.attempt("PUT", TLS, body={"Required": True})
-        _say("==> Agents without a certificate are rejected.")
+        _print_progress("==> Agents without a certificate are rejected.")
         if renewal is not None:
             _renew(api, renewal)
         elif not keep_secrets:
-            _say("==> This cluster was set up before, so its secrets were kept; see `mesh tls renew-secrets`.")
+            _print_progress(
+                "==> This cluster was set up before, so its secrets were kept; see `mesh tls renew-secrets`."
+            )
         api.attempt("PUT", TLS, body={"Required": True, "ServersByToken": True})
-        _say("==> New servers need a join token; `mesh join-token create` makes one.")
+        _print_progress("==> New servers need a join token; `mesh join-token create` makes one.")
         if enforce:
             api.attempt("PUT", ACL_MODE, body={"Mode": "deny", "DefaultPolicy": "deny"})
-        _say(f"\n{acl_summary(_get(api, ACL_MODE))}")
+        _print_progress(f"\n{acl_summary(_get(api, ACL_MODE))}")
     except CallFailed as error:
         api.fail(f"{error}\n{progress}")
 
@@ -218,17 +220,19 @@ def _bootstrap(api: Api) -> bool:
     try:
         response = api.attempt("PUT", "/v1/acl/bootstrap", body={"BootstrapSecret": secret}, accept=(401, 403))
     except (CallFailed, KeyboardInterrupt):
-        _say("==> The management token may have been created. Keep this secret until you know:")
+        _print_progress("==> The management token may have been created. Keep this secret until you know:")
         click.echo(secret)
         raise
     if response.status_code == 401:  # tokens are created in the primary datacenter
-        _say(f"==> {response.text.replace('ACL support disabled: t', 'T')}")
+        _print_progress(f"==> {response.text.replace('ACL support disabled: t', 'T')}")
         return False
     if response.status_code == 403:
-        _say("==> A management token exists already. If it is lost, `mesh acl bootstrap` explains how to replace it.")
+        _print_progress(
+            "==> A management token exists already. If it is lost, `mesh acl bootstrap` explains how to replace it."
+        )
         return False
-    _say("==> This management token may do everything. It is shown once; keep it safe:")
+    _print_progress("==> This management token may do everything. It is shown once; keep it safe:")
     click.echo(secret)
-    _say("    Commands read it from CONSUL_HTTP_TOKEN.")
+    _print_progress("    Commands read it from CONSUL_HTTP_TOKEN.")
     api.use_token(secret)
     return _may_write(api, "acl", is_expected=True)

@@ -314,8 +314,8 @@ class _Rollout:
             percents = [0.0 if known is None else known.percent]
         except CallFailed:
             percents = sorted({self._percent, self._written})
-        said = " or ".join(map(self._canary.said, percents))
-        click.echo(f"{why}. The current split stays in effect: {said}", err=True)
+        text = " or ".join(map(self._canary.said, percents))
+        click.echo(f"{why}. The current split stays in effect: {text}", err=True)
 
     def _move(self, percent: float) -> None:
         known = self._patiently(lambda: _Share.of(self._api, self._canary))
@@ -332,7 +332,7 @@ class _Rollout:
         Raise _Failed if the error rate or latency exceeds its limit, or if ten intervals bring too few requests.
         """
         began, before = time.monotonic(), self._watch.seen
-        told_s = self._interval_s
+        reported_s = self._interval_s
         while True:
             time.sleep(min(_LOOK_S_MAX, max(_LOOK_S_MIN, self._interval_s / _LOOKS)))
             self._look()
@@ -340,7 +340,7 @@ class _Rollout:
             problem = self._limits.problem(seen, LATENCY_BOUNDS_MS)
             if problem:
                 raise _Failed(problem)
-            if passed_s < told_s:
+            if passed_s < reported_s:
                 continue
             count = f"{seen.requests} requests in {format_duration(round(passed_s))}"
             if seen.requests >= self._limits.requests_min:
@@ -350,7 +350,7 @@ class _Rollout:
             if passed_s >= _INTERVALS_MAX * self._interval_s:
                 raise _Failed(f"{count} are too few to evaluate; -min-requests is {self._limits.requests_min}")
             click.echo(f"  {count}: waiting for {self._limits.requests_min}")
-            told_s = passed_s + self._interval_s
+            reported_s = passed_s + self._interval_s
 
     def _look(self) -> None:
         path = f"/v1/connect/targets/{segment(self._canary.registered)}"

@@ -6,7 +6,7 @@ import click
 
 from agent.cli.common.client import Api, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_json
 from agent.cli.common.value_file import read_document
@@ -65,7 +65,7 @@ def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
     note_local_write(api)
     print_warnings(response, printed)
     if kind == SERVICE_INTENTIONS:
-        tell_unknown(api, (name, *(rule.source for rule in intentions_of(entry))))
+        warn_unknown(api, (name, *(rule.source for rule in intentions_of(entry))))
 
 
 def _entry(api: Api, file: str) -> tuple[dict[str, Json], ConfigEntry, list[str]]:

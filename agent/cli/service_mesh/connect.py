@@ -7,7 +7,7 @@ import click
 from agent.cli.common import client
 from agent.cli.common.client import Api, Json, segment
 from agent.cli.common.flags import GoGroup, api_flags
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_json
 from agent.cli.common.value_file import read_value
 from agent.cli.local.redirect_traffic import redirect_traffic
@@ -86,7 +86,7 @@ def expose(*, gateway: str, service: str, port: int, protocol: str, hosts: tuple
     if api.put("/v1/config", {"cas": unchanged_since}, body=entry) is not True:
         api.fail(f"ingress-gateway/{gateway} was changed in the meantime; nothing was written, try again")
     click.echo(f'Successfully updated config entry for ingress service "{gateway}"')
-    tell_unknown(api, (service,))
+    warn_unknown(api, (service,))
     pair = {"source": gateway, "destination": service}
     existing = api.get_or_none("/v1/connect/intentions/exact", pair)
     if isinstance(existing, dict) and existing.get("Action") == "allow":

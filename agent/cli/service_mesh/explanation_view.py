@@ -35,8 +35,8 @@ def print_url_explanation(found: Mapping[str, Any], files: Mapping[str, str]) ->
 
 
 def _print_route(found: Mapping[str, Any], files: Mapping[str, str], proxy: str) -> None:
-    said_by = [f"{name} ({files[name.lower()]})" if name.lower() in files else name for name in found["SaidBy"]]
-    rules = f"Routing rules: {', '.join(said_by)}" if said_by else "No routing rules apply."
+    defined_by = [f"{name} ({files[name.lower()]})" if name.lower() in files else name for name in found["SaidBy"]]
+    rules = f"Routing rules: {', '.join(defined_by)}" if defined_by else "No routing rules apply."
     if found.get("OtherPorts"):
         numbers = ", ".join(map(str, found["PortNumbers"]))
         called = f"{found['PortName']} ({numbers})" if found["PortName"] and numbers else found["PortName"] or numbers

@@ -8,7 +8,7 @@ import click
 
 from agent.cli.common.client import Api, CallFailed, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_columns, print_json, print_table
 from agent.cli.common.value_file import read_document, read_value
@@ -90,7 +90,7 @@ def create(
     for rule in rules:
         _create(api, rule, replace=replace)
     note_local_write(api)
-    tell_unknown(api, (str(rule.get(name, "")) for rule in rules for name in ("SourceName", "DestinationName")))
+    warn_unknown(api, (str(rule.get(name, "")) for rule in rules for name in ("SourceName", "DestinationName")))
 
 
 def _service(side: str, text: str) -> dict[str, Json]:
@@ -184,7 +184,7 @@ def check(*, source: str, destination: str, **_: object) -> None:
         result = f"a request for / is {'allowed' if found['Allowed'] else 'denied'}: {reason}"
         click.echo(f"Note: only intentions were checked; {result}. `mesh explain` checks other requests", err=True)
     is_reachable = any(one["Instances"] for one in found.get("Destinations", ()))
-    tell_unknown(api, (source,) if is_reachable else (source, destination))
+    warn_unknown(api, (source,) if is_reachable else (source, destination))
     if not is_allowed:
         raise SystemExit(1)
 

@@ -88,13 +88,13 @@ def _remarks(workers: Sequence[Row], problems: Json) -> list[str]:
 
     `workers` holds each worker process's report, and `problems` the agent's own list. Duplicates are removed.
     """
-    said: dict[str, None] = {}
+    notes: dict[str, None] = {}
     for worker in workers:
         rejected = worker.get("Refused")
         if isinstance(rejected, dict):
             at_s = rejected.get("AtS")
             when = _local(at_s) if isinstance(at_s, int | float) else "?"
-            said[
+            notes[
                 (
                     f"Worker {worker.get('Pid')} serves version {worker.get('Version')}; it rejected version "
                     f"{rejected.get('Version')} at {when}: {rejected.get('Reason')}"
@@ -102,11 +102,11 @@ def _remarks(workers: Sequence[Row], problems: Json) -> list[str]:
             ] = None
         own = worker.get("Problems")
         for problem in own if isinstance(own, list) else ():
-            said[str(problem)] = None
+            notes[str(problem)] = None
     for problem in problems if isinstance(problems, list) else ():
         if isinstance(problem, dict):
-            said[f"{problem.get('ProxyId')}: {problem.get('Reason')}"] = None
-    return list(said)
+            notes[f"{problem.get('ProxyId')}: {problem.get('Reason')}"] = None
+    return list(notes)
 
 
 def _envoy_remarks(envoys: Json, view: View) -> Iterator[str]:

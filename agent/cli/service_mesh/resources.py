@@ -9,7 +9,7 @@ import click
 
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, format_flag, namespaced_api_flags
-from agent.cli.common.known_services import tell_unknown
+from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.manifest_files import read_manifests
 from agent.cli.common.output import print_json, print_table, printable
@@ -78,11 +78,11 @@ def apply(*, files: tuple[str, ...], of_namespace: str, warn_only: bool, dry_run
     result = _put(api, reading, flags)
     if isinstance(result, dict) and not dry_run:
         add_statuses(api, _objects(result["Resources"]))
-    _tell(result, " (dry run)" if dry_run else "")
+    _print_results(result, " (dry run)" if dry_run else "")
     note_local_write(api)
     resources = (one.entry for one in reading.accepted if one.entry.kind == RESOURCE)
     named = {service for one in resources for service in translate_or_skip(document_of(one)).services}
-    tell_unknown(api, sorted(one for one in named if not is_external(one.name)))  # the agent reports undefined hosts
+    warn_unknown(api, sorted(one for one in named if not is_external(one.name)))  # the agent reports undefined hosts
 
 
 @click.command(cls=FreeCommand)
@@ -136,7 +136,7 @@ def get(
             print_table((*_COLUMNS, "Owner"), [(*row, owner) for row, owner in zip(table, owners, strict=True)])
         else:
             print_table(_COLUMNS, table)
-        _tell_notes(found)
+        _print_notes(found)
 
 
 @click.command(cls=FreeCommand)
@@ -165,8 +165,8 @@ def diff(*, files: tuple[str, ...], of_namespace: str, output_format: str, **_: 
             click.echo(line)
         for one in traffic:
             click.echo(f"\n{one['Subject']}:")
-            for sign, said in (("before:", one["Before"]), ("after: ", one["After"])):
-                for text in said if isinstance(said, list) else ():
+            for sign, description in (("before:", one["Before"]), ("after: ", one["After"])):
+                for text in description if isinstance(description, list) else ():
                     click.echo(f"  {sign} {text}")
     if changed:
         raise SystemExit(_DIFFERENT)
@@ -239,7 +239,7 @@ def _delete_files(api: Api, files: Sequence[str], keep: Sequence[str], namespace
     if sources := [one.source for one in named if one.name.lower() not in kept]:
         body = _stream(sources).encode()
         response = api.call("DELETE", "/v1/resources", {"dry-run": ""} if dry_run else None, body=body)
-        _tell(response.json(), " (dry run)" if dry_run else "")
+        _print_results(response.json(), " (dry run)" if dry_run else "")
     elif named:
         click.echo("Nothing to delete: -except names every resource")
 
@@ -390,7 +390,7 @@ def explain(
     unknown = [] if found["Listeners"] else [found.get("Caller", caller)]
     is_remote = bool(found.get("RemotePaths")) and is_local(caller)  # the hops have described the service
     names = unknown if is_reachable or is_remote else [*unknown, service]
-    tell_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
+    warn_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
 
 
 def _selected(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:
@@ -435,7 +435,7 @@ def _read(
         api.fail(str(error))
     for note in reading.skipped:
         click.echo(f"Note: {note}", err=True)
-    _tell_faults(api, reading, lenient=lenient, is_apply=not names_only)
+    _print_errors(api, reading, lenient=lenient, is_apply=not names_only)
     if files and not reading.accepted:
         if reading.faults or not reading.skipped:
             problem = f"there are no resources in {', '.join(files)}; check the file"
@@ -473,7 +473,7 @@ def _stream(sources: Iterable[str]) -> str:
     return "---\n".join(source if source.endswith("\n") else f"{source}\n" for source in sources)
 
 
-def _tell_faults(api: Api, reading: Reading, *, lenient: bool, is_apply: bool) -> None:
+def _print_errors(api: Api, reading: Reading, *, lenient: bool, is_apply: bool) -> None:
     """Print the validation errors in the parsed manifests, and exit if there are any.
 
     If `lenient` is true (-warn-only), errors are printed as skipped and do not cause an exit. The exception is an error
@@ -495,14 +495,14 @@ def _tell_faults(api: Api, reading: Reading, *, lenient: bool, is_apply: bool) -
 # -- responses
 
 
-def _tell(response: Json, suffix: str) -> None:
+def _print_results(response: Json, suffix: str) -> None:
     assert isinstance(response, dict)
     rows = response["Resources"]
     assert isinstance(rows, list)
     for row in rows:
         assert isinstance(row, dict)
         click.echo(f"{_name(row)} {row['Change']}{suffix}")
-        _tell_notes([row])
+        _print_notes([row])
 
 
 def _name(row: Mapping[str, Json]) -> str:
@@ -514,7 +514,7 @@ def _state(row: Mapping[str, Json]) -> str:
     return failed_reasons(row) or ("see the notes" if row.get("Notes") else "in effect")
 
 
-def _tell_notes(rows: Iterable[Mapping[str, Json]]) -> None:
+def _print_notes(rows: Iterable[Mapping[str, Json]]) -> None:
     for row in rows:
         notes = row.get("Notes")
         for note in notes if isinstance(notes, list) else ():

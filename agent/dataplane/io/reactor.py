@@ -403,7 +403,7 @@ class Reactor:
                     self._suspects.add(descriptor)
             except Exception as error:
                 self._report(error)
-                self._tell(handler, error)
+                self._report_fault(handler, error)
 
     def _observe(self, descriptor: int, handler: Handler, mask: int) -> None:
         """Run a suspect's event and measure its CPU time.
@@ -418,7 +418,7 @@ class Reactor:
         elif mask & READABLE:
             handler.took_long(took_s)
 
-    def _tell(self, handler: Handler, error: Exception) -> None:
+    def _report_fault(self, handler: Handler, error: Exception) -> None:
         self.guard(lambda: handler.fault(error))
 
     def _run_due(self) -> None:

@@ -177,8 +177,10 @@ class Dialed(Connection):
         else:
             self.endpoint.connect_failed(reason)
             # Envoy uses this prefix for network errors, but not for TLS errors.
-            told = reason if self.tls is not None or reason == CONNECT_TIMED_OUT else f"delayed connect error: {reason}"
-            self.failed(told)
+            reported_reason = (
+                reason if self.tls is not None or reason == CONNECT_TIMED_OUT else f"delayed connect error: {reason}"
+            )
+            self.failed(reported_reason)
 
     def ready_to_use(self) -> None:
         """Handle a connection that is established and verified."""

@@ -86,12 +86,12 @@ def _configurations(
 ) -> tuple[dict[str, Json], frozenset[Approximation], list[Json | None]]:
     approximations: set[Approximation] = set()
     tokens = config.tokens if http else ()
-    told = {name for rule in tokens for name in (rule.payload_header, *dict(rule.claim_headers)) if name}
+    jwt_headers = {name for rule in tokens for name in (rule.payload_header, *dict(rule.claim_headers)) if name}
     taken = {place.name for rule in tokens if not rule.keeps for place in rule.places if place.kind == "header"}
     if any(place.kind == "query" for rule in tokens for place in rule.places):
         taken.add(":path")  # a worker's rules see the query without its JWTs
     callers = CallerConditions(clusters, approximations)
-    requests = RequestConditions(approximations, told | taken, is_edge=is_edge, addresses=addresses)
+    requests = RequestConditions(approximations, jwt_headers | taken, is_edge=is_edge, addresses=addresses)
     of_rules = Denials(config, callers, requests, http=http)
     denials = list(of_rules)
     marks = [_denying([Denial(one.provider.name, of_rules.matching(one.policies))]) for one in config.ext_authz]
@@ -105,7 +105,7 @@ def _configurations(
     if not http:
         rbac = typed("filters.network.rbac.v3.RBAC", {"stat_prefix": "connect_authz", **rules})
         return {"rbac": rbac}, frozenset(approximations), marks
-    script = {"default_source_code": header_script(told)} if told or requests.needs_script else {}
+    script = {"default_source_code": header_script(jwt_headers)} if jwt_headers or requests.needs_script else {}
     jwt = jwt_authentication(tokens, routes_by_claims=bool(config.route_claims))
     return (
         {

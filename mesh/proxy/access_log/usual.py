@@ -137,9 +137,9 @@ def consul_line(of_others: Line) -> Line:
         key = (status, flags, details)
         response = response_members.get(key)
         if response is None:
-            told = _named(("response_flags", flags or "-"), ("response_code_details", details))
+            flag_members = _named(("response_flags", flags or "-"), ("response_code_details", details))
             response = response_members.keep(
-                key, status + told + b',"connection_termination_details":null,"bytes_received":'
+                key, status + flag_members + b',"connection_termination_details":null,"bytes_received":'
             )
 
         key = (forwarded_for, agent)

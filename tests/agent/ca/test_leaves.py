@@ -228,13 +228,13 @@ async def test_a_root_change_spreads_the_renewal_of_all_leaves_over_30_seconds(a
     names = [f"service-{number}" for number in range(40)]
     for name in names:
         await manager.leaf(name)
-    heard = []
-    manager.subscribe_roots(heard.append)
+    received = []
+    manager.subscribe_roots(received.append)
     before = len(backend.signed_at)
     changed_at = trio.current_time()
     new = await rotate(backend)
     await trio.sleep(ROOT_CHANGE_SPREAD_S + 2)
-    assert [roots.active_root_id for roots in heard] == [new.root_id]
+    assert [roots.active_root_id for roots in received] == [new.root_id]
     times = [at - changed_at for at in backend.signed_at[before:]]
     assert len(times) == 40
     assert max(times) <= ROOT_CHANGE_SPREAD_S + 1

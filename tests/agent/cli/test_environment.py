@@ -19,11 +19,11 @@ Heard = list[tuple[str, Mapping[str, str]]]
 @contextmanager
 def agent(tls: ssl.SSLContext | None = None, answer: bytes = b'["dc1"]') -> Iterator[tuple[str, Heard]]:
     """Its host:port, and the path and headers of each request."""
-    heard: Heard = []
+    received: Heard = []
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            heard.append((self.path, dict(self.headers)))
+            received.append((self.path, dict(self.headers)))
             self.send_response(200)
             self.send_header("Content-Length", str(len(answer)))
             self.end_headers()
@@ -38,7 +38,7 @@ def agent(tls: ssl.SSLContext | None = None, answer: bytes = b'["dc1"]') -> Iter
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         try:
-            yield f"127.0.0.1:{server.server_port}", heard
+            yield f"127.0.0.1:{server.server_port}", received
         finally:
             server.shutdown()
             thread.join()
@@ -69,21 +69,21 @@ def test_flags_win_over_the_environment_and_files_over_tokens(
     files = {"file": tmp_path / "token", "empty": tmp_path / "empty"}
     files["file"].write_bytes("kept\r\n".encode("utf-16"))  # as PowerShell writes it
     files["empty"].write_text("\n")
-    with agent() as (address, heard):
+    with agent() as (address, received):
         variables = {name: value.format(**files) for name, value in environment.items()}
         _list(address, *(flag.format(**files) for flag in flags), **variables)
-    assert heard[0][1]["X-Consul-Token"] == token
+    assert received[0][1]["X-Consul-Token"] == token
 
 
 def test_the_request_carries_what_flags_and_environment_name() -> None:
-    with agent() as (address, heard):
+    with agent() as (address, received):
         _list(f"http://{address}/behind/a/proxy", CONSUL_HTTP_AUTH="me:pass", CONSUL_NAMESPACE="team")
         _list(address, "-datacenter=dc2", "-stale", "-namespace=mine", CONSUL_NAMESPACE="team", CONSUL_PARTITION="part")
-    assert [path for path, _ in heard] == [
+    assert [path for path, _ in received] == [
         "/behind/a/proxy/v1/catalog/datacenters?ns=team",
         "/v1/catalog/datacenters?dc=dc2&ns=mine&partition=part&stale=",
     ]
-    assert heard[0][1]["Authorization"] == "Basic bWU6cGFzcw=="
+    assert received[0][1]["Authorization"] == "Basic bWU6cGFzcw=="
 
 
 def test_the_end_of_the_log_stream_is_a_failure_and_signal_handlers_are_restored() -> None:
@@ -113,13 +113,13 @@ def test_an_https_agent_and_its_caller_authenticate_each_other(tmp_path: Path, m
     own = {"CONSUL_CLIENT_CERT": "dc1-cli-consul-0.pem", "CONSUL_CLIENT_KEY": "dc1-cli-consul-0-key.pem"}
     (tmp_path / "cas").mkdir()
     (tmp_path / "cas" / "ca.pem").write_bytes(Path("consul-agent-ca.pem").read_bytes())
-    with agent(tls) as (address, heard):
+    with agent(tls) as (address, received):
         _list(address, "-ca-file=consul-agent-ca.pem", CONSUL_HTTP_SSL="true", **own)
         _list(f"http://{address}", CONSUL_HTTP_SSL="1", CONSUL_CACERT="consul-agent-ca.pem", **own)
         _list(f"https://{address}", CONSUL_CAPATH="cas", CONSUL_TLS_SERVER_NAME="server.dc1.consul:8501", **own)
         _list(f"https://{address}", CONSUL_HTTP_SSL_VERIFY="false", **own)
         refused = CliRunner().invoke(cli, ["catalog", "datacenters", f"-http-addr=https://{address}"], env=own)
-    assert len(heard) == 4
+    assert len(received) == 4
     assert refused.exit_code == 1
     assert "Check the HTTPS port and -ca-file" in refused.output
 

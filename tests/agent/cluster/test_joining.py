@@ -161,12 +161,12 @@ async def test_a_token_is_valid_only_for_its_intended_use(limits, changes, reaso
 
 
 async def test_a_server_of_another_cluster_never_sees_the_secret(monkeypatch, caplog):
-    heard = []
+    received = []
     handle = RpcServer.__init__
 
     def listening(self, handler, **options):
         async def recording(body, caller):
-            heard.append(body)
+            received.append(body)
             return await handler(body, caller)
 
         handle(self, recording, **options)
@@ -177,11 +177,11 @@ async def test_a_server_of_another_cluster_never_sees_the_secret(monkeypatch, ca
         stranger = await closed(other)
         address = f"127.0.0.1:{stranger.cluster.rpc_port}"
         misled = machine(f"{token.partition('@')[0]}@{address}")
-        heard.clear()
+        received.clear()
         with trio.move_on_after(2):
             await joined_by_token(misled, Runtime())
         assert "belongs to a different cluster than the join token" in caplog.text
-        assert {type(CALLS.decode(body)) for body in heard} == {TrustCall}
+        assert {type(CALLS.decode(body)) for body in received} == {TrustCall}
 
 
 async def test_a_single_use_token_admits_one_machine_during_leader_changes():

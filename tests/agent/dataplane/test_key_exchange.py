@@ -57,14 +57,14 @@ def test_a_host_that_prefers_a_slow_curve_reaches_servers_with_one_curve(slow_pa
     context = server_context(*authority.leaf("api"), (authority.root.root_cert_pem,))
     context.set_ecdh_curve(curve)
     (port,) = free_ports(1)
-    heard = []
+    received = []
 
     def serve():
         with contextlib.suppress(OSError):
             while True:
                 sock, _ = listener.accept()
                 hello = sock.recv(65536, socket.MSG_PEEK)
-                heard.append(offered_groups(hello))
+                received.append(offered_groups(hello))
                 with contextlib.suppress(ssl.SSLError), context.wrap_socket(sock, server_side=True) as tls:
                     tls.recv(65536)
                     tls.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
@@ -76,4 +76,4 @@ def test_a_host_that_prefers_a_slow_curve_reaches_servers_with_one_curve(slow_pa
         client.send(b"GET / HTTP/1.1\r\nHost: api\r\n\r\n")
         assert client.read_message()[1] == b"ok"
         listener.shutdown(socket.SHUT_RDWR)
-    assert heard == ([(P256,)] if curve == "prime256v1" else [(P256,), (P384, P256)])
+    assert received == ([(P256,)] if curve == "prime256v1" else [(P256,), (P384, P256)])

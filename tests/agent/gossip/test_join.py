@@ -94,12 +94,12 @@ async def test_joining_stops_after_the_maximum_attempts():
 
 
 async def test_a_restarted_agent_finds_its_peers_and_receives_only_new_events(tmp_path, nursery):
-    heard = {"a": [], "b": []}
+    received = {"a": [], "b": []}
 
     def driver(name):
         return gossip_driver(
             name,
-            on_event=lambda event: heard[name].append(event.name) if isinstance(event, UserEventReceived) else None,
+            on_event=lambda event: received[name].append(event.name) if isinstance(event, UserEventReceived) else None,
         )
 
     other, first = driver("a"), driver("b")
@@ -109,7 +109,7 @@ async def test_a_restarted_agent_finds_its_peers_and_receives_only_new_events(tm
         await life.start(first.run)
         await first.join([address_of(other)])
         other.fire_event("old", b"")
-        await until(lambda: heard["b"] == ["old"])
+        await until(lambda: received["b"] == ["old"])
         await life.start(last_run.run)
         life.cancel_scope.cancel()
     other.fire_event("while it was away", b"")
@@ -118,7 +118,7 @@ async def test_a_restarted_agent_finds_its_peers_and_receives_only_new_events(tm
     assert address_of(other) in last_run.peers
     await nursery.start(second.run)
     await last_run.rejoin(interval_s=0.05)
-    await until(lambda: heard["b"] == ["old", "while it was away"])
+    await until(lambda: received["b"] == ["old", "while it was away"])
     assert {member.name for member in second.members()} == {"a", "b"}
     last_run.forget()
     assert LastRun(driver("b"), str(tmp_path), "local", ()).peers == ()

@@ -5,7 +5,7 @@ import pytest
 
 from agent.cli.local.nftables import users_listening
 from agent.net import listening
-from agent.net.listening import Listener, listeners, unheard
+from agent.net.listening import Listener, listeners, without_listener
 
 
 def test_listening_sockets_are_read_from_the_kernel() -> None:
@@ -16,10 +16,10 @@ def test_listening_sockets_are_read_from_the_kernel() -> None:
 
 def test_only_local_addresses_without_a_listener_are_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("0.0.0.0", 0)) as everywhere:
-        heard = [("127.0.0.1", one.getsockname()[1]), ("127.0.0.2", everywhere.getsockname()[1])]
+        received = [("127.0.0.1", one.getsockname()[1]), ("127.0.0.2", everywhere.getsockname()[1])]
         silent = ("127.0.0.2", one.getsockname()[1])
         elsewhere = ("192.0.2.1", 80)
-        assert unheard([*heard, silent, elsewhere]) == {silent}
+        assert without_listener([*received, silent, elsewhere]) == {silent}
 
 
 def test_no_address_is_reported_when_the_kernel_lists_no_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,7 +27,7 @@ def test_no_address_is_reported_when_the_kernel_lists_no_sockets(monkeypatch: py
         raise OSError(1, "Operation not permitted")
 
     monkeypatch.setattr(listening, "listeners", refuse)
-    assert unheard([("127.0.0.1", 1)]) == frozenset()
+    assert without_listener([("127.0.0.1", 1)]) == frozenset()
 
 
 @pytest.mark.parametrize(
@@ -51,5 +51,5 @@ def test_an_ipv6_socket_listens_on_the_addresses_that_reach_it(
         addresses = {"127.0.0.1", "127.0.0.2", "::1"}
         for address in reached:
             socket.create_connection((address, port), 5).close()
-        assert unheard((one, port) for one in addresses) == {(one, port) for one in addresses - reached}
+        assert without_listener((one, port) for one in addresses) == {(one, port) for one in addresses - reached}
         assert users_listening().get(port) == (os.getuid() if "127.0.0.1" in reached else None)

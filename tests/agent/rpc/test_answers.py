@@ -15,16 +15,16 @@ from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_a_response_carries_the_servers_time():
-    heard: list[tuple[Address, float]] = []
+    received: list[tuple[Address, float]] = []
     service = Service()
     server = RpcServer(service.handle, receive_raft=service.receive_raft, unix_time_s=lambda: 1234.5)
     listeners, address = await listen()
-    pool = RpcPool(random.Random(1), on_time=lambda *said: heard.append(said))
+    pool = RpcPool(random.Random(1), on_time=lambda *said: received.append(said))
     async with trio.open_nursery() as nursery:
         await nursery.start(server.serve, listeners)
         await nursery.start(pool.run)
         await pool.call(address, b"echo x", timeout_s=DEADLINE_S)
-        assert heard == [(address, 1234.5)]
+        assert received == [(address, 1234.5)]
         nursery.cancel_scope.cancel()
 
 

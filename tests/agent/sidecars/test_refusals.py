@@ -156,8 +156,8 @@ async def test_a_port_conflict_between_transparent_sidecars_names_the_owner(auto
 
 async def test_an_application_that_does_not_listen_is_named(autojump_clock, backend):
     with socket.create_server(("127.0.0.1", 0)) as server:
-        heard = proxy_of("heard", port=21001, local_service_port=server.getsockname()[1])
+        received = proxy_of("heard", port=21001, local_service_port=server.getsockname()[1])
         silent = proxy_of("silent", port=21002, local_service_port=1)
-        async with running(Agent(backend, heard, silent, proxy_of("caller", port=21003))) as agent:
+        async with running(Agent(backend, received, silent, proxy_of("caller", port=21003))) as agent:
             await settle(1)
             assert agent.manager.silent("n1") == (Silent("silent", "n1", "127.0.0.1:1"),)

@@ -23,7 +23,7 @@ from mesh.model.acl import (
 from mesh.model.command import AclBootstrap, AclDelete, AclSet, Change
 from mesh.state import acl_copies, snapshot
 from mesh.state.acl import AclTable
-from mesh.state.acl_copies import Copying, RecentChanges, belongs_elsewhere, news
+from mesh.state.acl_copies import Copying, RecentChanges, belongs_elsewhere, next_updates
 from mesh.state.store import Store
 
 IDS = ("1", "2", "3", "4", "5")
@@ -88,7 +88,7 @@ class Datacenter:
 def follow_once(copying: Copying, here: Datacenter, there: Datacenter) -> int | None:
     """Takes over one page. Returns how many rows were told; None: there is nothing new."""
     table, now = there.table, AclSource(there.store.cluster_id, there.table.index)
-    told = news(table.rows, table.recent, now, here.table.source, copying.after)
+    told = next_updates(table.rows, table.recent, now, here.table.source, copying.after)
     if told is None:
         return None
     here.write(copying.take(here.table.rows, here.table.copies, here.table.source, told))
@@ -275,4 +275,4 @@ def test_a_restore_causes_a_full_listing_except_for_an_earlier_release_that_cann
     known = AclSource("there", there.table.index, datacenter)
     there.write(AclSet(policy("q")))
     now = AclSource("there", there.table.index, "dc1", "restore")
-    assert news(there.table.rows, there.table.recent, now, known, None).is_whole is is_whole
+    assert next_updates(there.table.rows, there.table.recent, now, known, None).is_whole is is_whole
