@@ -255,13 +255,13 @@ def _response(
     return response
 
 
-def _schemas(shapes: Sequence[object]) -> tuple[Mapping[object, Schema], Schema]:
-    """Return the JSON schema of each response type in `shapes`, and the OpenAPI components that they reference."""
+def _schemas(body_types: Sequence[object]) -> tuple[Mapping[object, Schema], Schema]:
+    """Return the JSON schema of each response type in `body_types`, and the OpenAPI components that they reference."""
     found, components = msgspec.json.schema_components(
-        shapes, schema_hook=lambda kind: {"description": "any JSON"}, ref_template="#/components/schemas/{name}"
+        body_types, schema_hook=lambda kind: {"description": "any JSON"}, ref_template="#/components/schemas/{name}"
     )
     by_type = field_descriptions()
-    for kind in _typed_dicts(shapes):
+    for kind in _typed_dicts(body_types):
         by_type[kind.__name__] = _declared_descriptions(kind) | by_type.get(kind.__name__, {})
         schema = components[kind.__name__]  # msgspec sorts fields by name; restore the declared order
         schema["properties"] = {name: schema["properties"][name] for name in kind.__annotations__}
@@ -269,7 +269,7 @@ def _schemas(shapes: Sequence[object]) -> tuple[Mapping[object, Schema], Schema]
         _describe_fields(schema["properties"], by_type["*"] | by_type.get(name, {}))
         if name in by_type["_types"]:
             schema["description"] = by_type["_types"][name]
-    return dict(zip(shapes, found, strict=True)), components
+    return dict(zip(body_types, found, strict=True)), components
 
 
 def _declared_descriptions(kind: type) -> dict[str, str]:

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from agent.definitions.certificate_check import check_certificate
 from agent.definitions.entry_decoder import EntryDecoder, go_kind
 from agent.definitions.entry_normal import normalize
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, Object, Shape, shape_of
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, EntrySchema, Kept, Named, Object, schema_of
 from agent.parsing.notices import collected, is_lenient, notice, reject_or_warn
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Code, ConfigError, InvalidRequest, Refused
@@ -69,7 +69,7 @@ def config_entry(body: object) -> ConfigEntry:
     if kind not in KIND_CLASSES:
         raise MalformedJson(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
     given = {name: value for name, value in body.items() if name not in _STORE_FIELDS}
-    fields = EntryDecoder().decode({**_COMMON, **shape_of(KIND_CLASSES[kind])}, given)
+    fields = EntryDecoder().decode({**_COMMON, **schema_of(KIND_CLASSES[kind])}, given)
     name, meta = fields.pop("Name", ""), fields.pop("Meta", {})
     assert isinstance(name, str)
     assert isinstance(meta, dict)
@@ -149,7 +149,7 @@ def canonical_permissions(value: object) -> list[object]:
 
     Raises MalformedJson if the list is malformed, or InvalidRequest if its regular expressions are too expensive.
     """
-    decoded = EntryDecoder().decode({"Permissions": [shape_of(IntentionPermission)]}, {"Permissions": value})
+    decoded = EntryDecoder().decode({"Permissions": [schema_of(IntentionPermission)]}, {"Permissions": value})
     normalize("service-intentions", {"Sources": [decoded]})
     permissions = decoded.get("Permissions", [])
     assert isinstance(permissions, list)
@@ -160,7 +160,7 @@ def canonical_permissions(value: object) -> list[object]:
 
 def entry_schema() -> Schema:
     """Return the JSON schema of a PUT body, with one alternative per kind."""
-    return {"oneOf": [_kind_schema(kind, shape_of(one)) for kind, one in KIND_CLASSES.items()]}
+    return {"oneOf": [_kind_schema(kind, schema_of(one)) for kind, one in KIND_CLASSES.items()]}
 
 
 def _kind_schema(kind: str, fields: Object) -> Schema:
@@ -175,14 +175,14 @@ def _kind_schema(kind: str, fields: Object) -> Schema:
     return {"title": kind, **schema, "properties": {**common, **own}, "required": ["Kind"]}
 
 
-def _schema(shape: Shape) -> Schema:
-    if isinstance(shape, Always | Kept):
-        return _schema(shape.shape)
-    if isinstance(shape, str):
-        return _LEAVES[shape]
-    if isinstance(shape, list):
-        return {"type": "array", "items": _schema(shape[0])}
-    if isinstance(shape, Named):
-        return {"type": "object", "additionalProperties": _schema(shape.value)}
-    properties = {name: _schema(inner) for name, inner in shape.items()}
+def _schema(schema: EntrySchema) -> Schema:
+    if isinstance(schema, Always | Kept):
+        return _schema(schema.shape)
+    if isinstance(schema, str):
+        return _LEAVES[schema]
+    if isinstance(schema, list):
+        return {"type": "array", "items": _schema(schema[0])}
+    if isinstance(schema, Named):
+        return {"type": "object", "additionalProperties": _schema(schema.value)}
+    properties = {name: _schema(inner) for name, inner in schema.items()}
     return {"type": "object", "properties": properties, "additionalProperties": False}

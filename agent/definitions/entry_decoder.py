@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from functools import cache
 
-from agent.definitions.entry_shapes import Always, Kept, Named, Object, Shape
+from agent.definitions.entry_shapes import Always, EntrySchema, Kept, Named, Object
 from agent.parsing.notices import reject_or_warn
 from agent.parsing.strict_json import Block, MalformedJson, UnknownField, is_zero_value, missing_unit, text_as_written
 from mesh.errors import listed
@@ -55,42 +55,42 @@ class EntryDecoder:
                 if _is_text(fields[name]):
                     self._check_written(values, key, f"{where}.{name}" if where else name)
         result: dict[str, object] = {}
-        for name, shape in fields.items():
-            value = self._value(shape, given.get(name), f"{where}.{name}" if where else name)
-            marked = isinstance(shape, Always) or (isinstance(shape, Kept) and value is not None)
-            if marked or not _is_empty(shape, value):
+        for name, schema in fields.items():
+            value = self._value(schema, given.get(name), f"{where}.{name}" if where else name)
+            marked = isinstance(schema, Always) or (isinstance(schema, Kept) and value is not None)
+            if marked or not _is_empty(schema, value):
                 result[name] = value
         self._unknown += [(f"{where}.{key}" if where else key, key, tuple(fields)) for key in unknown]
         return result
 
-    def _value(self, shape: Shape, value: object, where: str) -> object:
-        """Convert the input `value` to the type that `shape`, a node of the config entry's schema, describes.
+    def _value(self, schema: EntrySchema, value: object, where: str) -> object:
+        """Convert the input `value` to the type that `schema`, a node of the config entry's schema, describes.
 
         `where` is the field's path, for error messages. An absent value gives None, unless the schema gives it a
         default.
         """
-        if isinstance(shape, Always):
+        if isinstance(schema, Always):
             if value is None:
-                return _zero(shape)
-            return self._value(shape.shape, value, where)
-        if isinstance(shape, Kept):
-            shape = shape.shape
-        if value is None or shape == "any":
+                return _zero(schema)
+            return self._value(schema.shape, value, where)
+        if isinstance(schema, Kept):
+            schema = schema.shape
+        if value is None or schema == "any":
             return value
-        if not isinstance(shape, list) and shape not in ("texts", "integers"):
+        if not isinstance(schema, list) and schema not in ("texts", "integers"):
             value = _alone(value)
-        if isinstance(shape, str):
-            return self._leaf(shape, value, where)
-        if isinstance(shape, list):
-            return [self._member(shape[0], item, f"{where}[{index}]") for index, item in enumerate(_listed(value))]
-        if value == [] and isinstance(shape, Named):
+        if isinstance(schema, str):
+            return self._leaf(schema, value, where)
+        if isinstance(schema, list):
+            return [self._member(schema[0], item, f"{where}[{index}]") for index, item in enumerate(_listed(value))]
+        if value == [] and isinstance(schema, Named):
             return {}
         if not isinstance(value, dict):
             self._miss_map(value, where)
             return None
-        if isinstance(shape, Named):
-            return {name: self._member(shape.value, inner, f"{where}[{name}]") for name, inner in value.items()}
-        return self._object(shape, value, where)
+        if isinstance(schema, Named):
+            return {name: self._member(schema.value, inner, f"{where}[{name}]") for name, inner in value.items()}
+        return self._object(schema, value, where)
 
     def _member(self, fields: Object, value: object, where: str) -> object:
         return self._value(fields, {} if value is None else value, where)
@@ -210,17 +210,17 @@ def _spellings(names: tuple[str, ...]) -> Mapping[str, str]:
     return aliases | {name.lower(): name for name in names}
 
 
-def _is_text(shape: Shape) -> bool:
-    return (shape.shape if isinstance(shape, Always | Kept) else shape) == "text"
+def _is_text(schema: EntrySchema) -> bool:
+    return (schema.shape if isinstance(schema, Always | Kept) else schema) == "text"
 
 
-def _is_empty(shape: Shape, value: object) -> bool:
+def _is_empty(schema: EntrySchema, value: object) -> bool:
     """Return True if the value counts as empty, so that its field is omitted as in Consul's responses.
 
-    `{}` counts as empty for a map, but not for an object whose fields are defined by the schema `shape`.
+    `{}` counts as empty for a map, but not for an object whose fields are defined by the schema `schema`.
     """
     if value == {}:
-        return isinstance(shape, str | Named)
+        return isinstance(schema, str | Named)
     return value in (None, "", 0) or value == []
 
 
@@ -234,7 +234,7 @@ def _zero(field: Always) -> object:
         case "integer" | "number" | "duration":
             return 0
         case Mapping() as fields if not field.or_null:
-            return {name: _zero(shape) for name, shape in fields.items() if isinstance(shape, Always)}
+            return {name: _zero(schema) for name, schema in fields.items() if isinstance(schema, Always)}
     return None
 
 

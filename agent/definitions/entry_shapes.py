@@ -15,8 +15,8 @@ from mesh.traffic.entries import defaults, gateways, routing, security
 from mesh.traffic.entries.schema import LEAVES, Field, Settings, fields_of
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTrafficEntry
 
-Shape = Union[str, "Named", "Always", "Kept", Mapping[str, "Shape"], list[Mapping[str, "Shape"]]]
-Object = Mapping[str, Shape]
+EntrySchema = Union[str, "Named", "Always", "Kept", Mapping[str, "EntrySchema"], list[Mapping[str, "EntrySchema"]]]
+Object = Mapping[str, EntrySchema]
 
 
 class Named(NamedTuple):
@@ -28,7 +28,7 @@ class Named(NamedTuple):
 class Always(NamedTuple):
     """A field that is always present. If unset, it has its type's zero value, or null for lists and maps."""
 
-    shape: Shape
+    shape: EntrySchema
     or_null: bool = False  # an unset object is null instead of an object of zero values
 
 
@@ -61,20 +61,20 @@ KIND_CLASSES: Mapping[str, type[Settings]] = {
 
 
 @cache
-def shape_of(kind: type[Settings]) -> Object:
+def schema_of(kind: type[Settings]) -> Object:
     """Return the JSON form of a class."""
-    return {name: _shape(field) for name, field in fields_of(kind).items()}
+    return {name: _field_schema(field) for name, field in fields_of(kind).items()}
 
 
-def _shape(field: Field) -> Shape:
-    shape: Shape
+def _field_schema(field: Field) -> EntrySchema:
+    schema: EntrySchema
     if field.inner is None:
         leaf = LEAVES[field.form][0]
-        shape = Kept(leaf) if field.empty is None and leaf != "any" else leaf
+        schema = Kept(leaf) if field.empty is None and leaf != "any" else leaf
     else:
-        inner = shape_of(field.inner)
-        shape = [inner] if field.form is tuple else Named(inner) if field.form is dict else inner
-    return Always(shape, field.or_null) if field.is_always else shape
+        inner = schema_of(field.inner)
+        schema = [inner] if field.form is tuple else Named(inner) if field.form is dict else inner
+    return Always(schema, field.or_null) if field.is_always else schema
 
 
 def entry_descriptions(kinds: Mapping[str, type[Settings]] = KIND_CLASSES) -> Iterator[tuple[str, dict[str, str]]]:

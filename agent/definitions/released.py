@@ -1,9 +1,9 @@
 """The schemas of config entries under their released names, which `mesh.compat.table` forwards here."""
 
-from agent.definitions.entry_shapes import KIND_CLASSES, shape_of
+from agent.definitions.entry_shapes import KIND_CLASSES, schema_of
 from mesh.traffic.entries.routing import Route
 from mesh.traffic.entries.security import IntentionPermission
 
-KIND_FIELDS = {kind: shape_of(one) for kind, one in KIND_CLASSES.items()}
-PERMISSION = shape_of(IntentionPermission)
-ROUTE = shape_of(Route)
+KIND_FIELDS = {kind: schema_of(one) for kind, one in KIND_CLASSES.items()}
+PERMISSION = schema_of(IntentionPermission)
+ROUTE = schema_of(Route)

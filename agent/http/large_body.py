@@ -76,17 +76,17 @@ def json_list(
     out, cuts = io.BytesIO(), []  # BytesIO grows in place, and `getvalue` does not copy
     for batch in batches(rows):
         if is_wanted is None:
-            shapes = list(map(shape, batch))
+            json_forms = list(map(shape, batch))
         else:
-            shapes = []
+            json_forms = []
             for row in map(shape, batch):
                 if is_wanted(row):
-                    shapes.append(row)
+                    json_forms.append(row)
                 yield  # a filter can be costly for a single row
-        if shapes:
+        if json_forms:
             cuts.append(out.tell())
             out.write(b"," if out.tell() else b"[")
-            out.write(memoryview(msgspec.json.encode(shapes))[1:-1])
+            out.write(memoryview(msgspec.json.encode(json_forms))[1:-1])
         yield
     if not cuts:
         return LargeBody(b"[]")

@@ -318,15 +318,49 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
     "agent.analysis.route_choice": {"OutboundSidecar": "agent.analysis.released:OutboundSidecar"},
+    "agent.api.acl.shapes": {
+        "policy_shape": "agent.api.acl.shapes:policy_json",
+        "role_shape": "agent.api.acl.shapes:role_json",
+        "token_shape": "agent.api.acl.shapes:token_json",
+    },
     "agent.api.common.family": {
         "ANSWER_BYTES": "agent.api.common.family:RESPONSE_OVERHEAD_BYTES",
         "ASKED_MAX": "agent.api.common.family:REQUESTED_MAX",
+        "ShapeT": "agent.api.common.family:JsonT",
+    },
+    "agent.api.common.shapes": {
+        "ca_roots_shape": "agent.api.common.shapes:ca_roots_json",
+        "check_shape": "agent.api.common.shapes:check_json",
+        "config_entry_shape": "agent.api.common.shapes:config_entry_json",
+        "connect_shape": "agent.api.common.shapes:connect_json",
+        "coordinate_shape": "agent.api.common.shapes:coordinate_json",
+        "intention_shape": "agent.api.common.shapes:intention_json",
+        "kv_shape": "agent.api.common.shapes:kv_json",
+        "locality_shape": "agent.api.common.shapes:locality_json",
+        "node_service_shape": "agent.api.common.shapes:node_service_json",
+        "node_shape": "agent.api.common.shapes:node_json",
+        "ports_shape": "agent.api.common.shapes:ports_json",
+        "prepared_query_shape": "agent.api.common.shapes:prepared_query_json",
+        "proxy_shape": "agent.api.common.shapes:proxy_json",
+        "service_health_shape": "agent.api.common.shapes:service_health_json",
+        "service_node_shape": "agent.api.common.shapes:service_node_json",
+        "session_shape": "agent.api.common.shapes:session_json",
+        "tagged_addresses_shape": "agent.api.common.shapes:tagged_addresses_json",
+        "upstream_shape": "agent.api.common.shapes:upstream_json",
+        "weights_shape": "agent.api.common.shapes:weights_json",
     },
     "agent.api.discovery.summaries": {
         "EXTERNAL_SOURCE": "mesh.model.summary:EXTERNAL_SOURCE",
+        "overview_shape": "agent.api.discovery.summaries:overview_json",
         "summaries": "mesh.model.summary:summaries",
     },
+    "agent.api.local.agent_api": {"member_shape": "agent.api.local.agent_api:member_json"},
+    "agent.api.local.endpoint_shapes": {
+        "description_shape": "agent.api.local.endpoint_shapes:description_json",
+        "report_shape": "agent.api.local.endpoint_shapes:report_json",
+    },
     "agent.api.local.proxy": {"END_TIMEOUT_S": "agent.api.observability.tap:END_TIMEOUT_S"},
+    "agent.api.local.services": {"agent_service_shape": "agent.api.local.services:agent_service_json"},
     "agent.api.middleware.early_denial": {"GATES": "agent.api.released:GATES"},
     "agent.api.middleware.permissions": {
         "ANYBODY": "agent.http.permission:ANYBODY",
@@ -335,6 +369,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Without": "agent.http.permission:Without",
     },
     "agent.api.query_descriptions": {"describe_parameter": "agent.api.released:describe_parameter"},
+    "agent.api.service_mesh.chain_shape": {"chain_shape": "agent.api.service_mesh.chain_shape:chain_json"},
+    "agent.api.service_mesh.entry_status": {
+        "shape_with_status": "agent.api.service_mesh.entry_status:json_with_status"
+    },
     "agent.backends": {},
     "agent.backends.server": {
         "ELSEWHERE_S": "agent.state.backends.server:ELSEWHERE_S",
@@ -433,6 +471,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "KIND_FIELDS": "agent.definitions.released:KIND_FIELDS",
         "PERMISSION": "agent.definitions.released:PERMISSION",
         "ROUTE": "agent.definitions.released:ROUTE",
+        "Shape": "agent.definitions.entry_shapes:EntrySchema",
     },
     "agent.definitions.fields": {
         "refuse_tenancy": "agent.definitions.fields:reject_tenancy",
@@ -651,7 +690,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.resources.overlay": {"Overlay": "mesh.compat.overlay:Overlay"},
     "mesh.resources.rollout": {"Answers": "mesh.resources.rollout:ResponseCounts"},
     "mesh.resources.scattered": {"scattered_entries": "mesh.compat.overlay:scattered_entries"},
-    "mesh.resources.schema": {"Refused": "mesh.resources.schema:Unsupported"},
+    "mesh.resources.schema": {"Refused": "mesh.resources.schema:Unsupported", "Shape": "mesh.resources.schema:Schema"},
     "mesh.resources.token_providers": {"asks_for_users": "mesh.resources.token_providers:tests_jwt_claims"},
     "mesh.resources.translate": {
         "Meaning": "mesh.compat.overlay:Meaning",

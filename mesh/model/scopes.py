@@ -66,7 +66,7 @@ class _Resource(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reviewed: bool = False
 
 
-class _UnknownShape(Exception):
+class _UnexpectedType(Exception):
     """A field of a resource has an unexpected type."""
 
 
@@ -92,7 +92,7 @@ def scopes_of(entry: ConfigEntry) -> frozenset[str]:
     if known is None:
         try:
             known = frozenset(_scopes(entry))
-        except (_UnknownShape, msgspec.ValidationError):
+        except (_UnexpectedType, msgspec.ValidationError):
             known = frozenset((MESH_WIDE,))
         entry.__dict__["scopes"] = known
     return known
@@ -187,7 +187,7 @@ def _labels(spec: Mapping[str, object], field: str, member: str) -> dict[str, st
     if selector is None:
         return {}
     if not isinstance(selector, dict):
-        raise _UnknownShape
+        raise _UnexpectedType
     return msgspec.convert(selector.get(member) or {}, dict[str, str])
 
 
@@ -198,7 +198,7 @@ def _targets(spec: Mapping[str, object]) -> list[str]:
         return []
     names = [one.get("name") for one in msgspec.convert(references, list[dict[str, object]])]
     if not names:
-        raise _UnknownShape
+        raise _UnexpectedType
     return msgspec.convert(names, list[str])
 
 
@@ -210,7 +210,7 @@ def _strings(spec: Mapping[str, object], path: str) -> list[str]:
         found: list[object] = []
         for value in values:
             if not isinstance(value, dict):
-                raise _UnknownShape
+                raise _UnexpectedType
             member = value.get(field)
             if member is not None:
                 found += member if isinstance(member, list | tuple) else (member,)

@@ -8,7 +8,7 @@ import msgspec
 
 from mesh.ca.key_pairs import certificates_pem
 from mesh.errors import ConfigError, InvalidField
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
 from mesh.traffic.fields import Table
 
 GROUP: Final = "cert-manager.io"
@@ -33,11 +33,11 @@ _LABELS = ByName(_TEXT)
 _NO_PODS = Unsupported("the gateways respond to challenges themselves, so remove this field")
 
 
-def _ignored(shape: Shape, reason: str) -> Noted:
-    return Noted(shape, f"it has no effect: {reason}", waits=True)
+def _ignored(schema: Schema, reason: str) -> Noted:
+    return Noted(schema, f"it has no effect: {reason}", waits=True)
 
 
-def _texts(*names: str) -> dict[str, Shape]:
+def _texts(*names: str) -> dict[str, Schema]:
     return dict.fromkeys(names, _TEXT)
 
 

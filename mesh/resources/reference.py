@@ -12,7 +12,7 @@ import msgspec
 from msgspec import inspect
 
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS, Kind
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported, described
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported, described
 from mesh.traffic.neutral import INTERNAL_FIELDS, ServiceTraffic
 
 _HEAD = """# Resource reference
@@ -80,7 +80,7 @@ class _Tables:
         self._shared = shared
         self.shared_rows: dict[str, list[str]] = {}
 
-    def rows(self, owner: str, shape: Shape, root: str, descriptions: _Descriptions) -> list[str]:
+    def rows(self, owner: str, shape: Schema, root: str, descriptions: _Descriptions) -> list[str]:
         found = list(_supported(shape, root, descriptions))
         _require_same(owner, {path for path, _shape, _required, _note in found}, descriptions)
         rows = []
@@ -95,34 +95,34 @@ class _Tables:
             rows.append(f"| `{path}` | {label}{', required' if is_required else ''} | {text} |")
         return rows
 
-    def _link(self, name: str, shape: Shape) -> str:
-        rows = self.rows(name, shape, "", self._shared[name])
+    def _link(self, name: str, schema: Schema) -> str:
+        rows = self.rows(name, schema, "", self._shared[name])
         if self.shared_rows.setdefault(name, rows) != rows:
             raise LookupError(f"{name}: the fields that share this type have different schemas")
         return f"[{name}](#{name.lower().replace(' ', '-')})"
 
 
 def _supported(
-    shape: Shape, path: str, descriptions: _Descriptions, *, required: bool = False, note: str = ""
-) -> Iterator[tuple[str, Shape, bool, str]]:
+    schema: Schema, path: str, descriptions: _Descriptions, *, required: bool = False, note: str = ""
+) -> Iterator[tuple[str, Schema, bool, str]]:
     """Yield the path, shape, required flag and note of each leaf and of each object that has a description."""
-    match shape:
+    match schema:
         case Leaf():
-            yield path, shape, required, note
+            yield path, schema, required, note
         case Noted():
-            yield from _supported(shape.shape, path, descriptions, required=required, note=shape.note)
+            yield from _supported(schema.shape, path, descriptions, required=required, note=schema.note)
         case Many():
-            yield from _supported(shape.item, f"{path}[]", descriptions, required=required, note=note)
+            yield from _supported(schema.item, f"{path}[]", descriptions, required=required, note=note)
         case ByName():
-            yield from _supported(shape.value, f"{path}.<name>", descriptions, required=required, note=note)
+            yield from _supported(schema.value, f"{path}.<name>", descriptions, required=required, note=note)
         case Fields():
             if path in descriptions:
-                yield path, shape, required, note
+                yield path, schema, required, note
             if isinstance(descriptions.get(path), list):
                 return  # a shared type has its own table
-            for name, inner in shape.fields.items():
+            for name, inner in schema.fields.items():
                 below = f"{path}.{name}" if path else name
-                yield from _supported(inner, below, descriptions, required=name in shape.required, note=note)
+                yield from _supported(inner, below, descriptions, required=name in schema.required, note=note)
 
 
 def _kind(kind: Kind, rows: list[str]) -> Iterator[str]:
@@ -131,10 +131,10 @@ def _kind(kind: Kind, rows: list[str]) -> Iterator[str]:
         yield from (f"`apiVersion`: {', '.join(f'`{version}`' for version in kind.api_versions)}.", "")
     yield from (*_COLUMNS, *rows, "")
     rejected: dict[tuple[str, str], list[str]] = {}
-    for path, shape in described(kind.spec, _root(kind)):
-        if isinstance(shape, Unsupported):
-            accepted = ", ".join(f"`{msgspec.json.encode(value).decode()}`" for value in shape.harmless)
-            rejected.setdefault((accepted or "none", shape.advice), []).append(path)
+    for path, schema in described(kind.spec, _root(kind)):
+        if isinstance(schema, Unsupported):
+            accepted = ", ".join(f"`{msgspec.json.encode(value).decode()}`" for value in schema.harmless)
+            rejected.setdefault((accepted or "none", schema.advice), []).append(path)
     if rejected:
         yield from ("| Rejected field | Accepted values | Reason |", "|---|---|---|")
         for (accepted, advice), paths in rejected.items():

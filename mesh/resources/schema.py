@@ -34,14 +34,14 @@ class Leaf(msgspec.Struct, frozen=True):
 class Many(msgspec.Struct, frozen=True):
     """A list. With `whole`, the list is dropped if one item is rejected, because the rest would mean something else."""
 
-    item: "Shape"
+    item: "Schema"
     whole: bool = False
 
 
 class ByName(msgspec.Struct, frozen=True):
     """A map with user-defined keys."""
 
-    value: "Shape"
+    value: "Schema"
 
 
 class Fields(msgspec.Struct, frozen=True):
@@ -51,7 +51,7 @@ class Fields(msgspec.Struct, frozen=True):
     dropped. `*` makes every field essential.
     """
 
-    fields: Mapping[str, "Shape"]
+    fields: Mapping[str, "Schema"]
     required: tuple[str, ...] = ()
     one_of: tuple[str, ...] = ()
     at_most_one: tuple[str, ...] = ()
@@ -71,13 +71,13 @@ class Noted(msgspec.Struct, frozen=True):
     If `waits` is true, the field has no effect yet and stays only in the manifest's source.
     """
 
-    shape: "Shape"
+    shape: "Schema"
     note: str
     waits: bool = False
     told: bool = True
 
 
-Shape: TypeAlias = Leaf | Many | ByName | Fields | Unsupported | Noted
+Schema: TypeAlias = Leaf | Many | ByName | Fields | Unsupported | Noted
 
 
 class Remark(msgspec.Struct, frozen=True):
@@ -110,7 +110,7 @@ def judge(shape: Fields, value: object) -> Judged:
     return Judged(kept if isinstance(kept, dict) else None, tuple(judge.faults), tuple(judge.notes))
 
 
-def described(shape: Shape, path: str = "") -> Iterator[tuple[str, Leaf | Unsupported | Noted]]:
+def described(shape: Schema, path: str = "") -> Iterator[tuple[str, Leaf | Unsupported | Noted]]:
     """Yield each field of a schema with its path, in which `[]` is a list item and `<name>` a user-defined key."""
     match shape:
         case Fields(fields=fields):
@@ -139,7 +139,7 @@ class _Judge:
         self.faults: list[Remark] = []
         self.notes: list[Remark] = []
 
-    def value(self, shape: Shape, value: object, keys: Keys) -> object:
+    def value(self, shape: Schema, value: object, keys: Keys) -> object:
         """Return the accepted part of the value, or _MISSING."""
         match shape:
             case Leaf():
@@ -165,12 +165,12 @@ class _Judge:
         self.faults.append(Remark(keys, text))
         return _MISSING
 
-    def _many(self, shape: Many, value: object, keys: Keys) -> object:
+    def _many(self, schema: Many, value: object, keys: Keys) -> object:
         if not isinstance(value, Sequence) or isinstance(value, str):
             return self._reject(keys, f"{_shown(value)} is not a list")
-        kept = [self.value(shape.item, one, (*keys, number)) for number, one in enumerate(value)]
+        kept = [self.value(schema.item, one, (*keys, number)) for number, one in enumerate(value)]
         found = [one for one in kept if one is not _MISSING]
-        if len(found) < len(kept) and (shape.whole or not found):
+        if len(found) < len(kept) and (schema.whole or not found):
             return _MISSING  # an empty list of conditions would match everything
         return found
 
@@ -189,14 +189,14 @@ class _Judge:
         return self._members(shape.fields, given, keys, shape.essential)
 
     def _members(
-        self, shapes: Mapping[str, Shape], given: Mapping[str, object], keys: Keys, essential: tuple[str, ...]
+        self, schemas: Mapping[str, Schema], given: Mapping[str, object], keys: Keys, essential: tuple[str, ...]
     ) -> object:
         kept: dict[str, object] = {}
         is_whole = True
         for name, one in given.items():
-            inner, faults = shapes.get(name), len(self.faults)
+            inner, faults = schemas.get(name), len(self.faults)
             if inner is None:
-                problem = unknown(name, shapes) if faults < _HINTS_MAX else "unknown field"
+                problem = unknown(name, schemas) if faults < _HINTS_MAX else "unknown field"
                 found: object = self._reject((*keys, name), problem)
             else:
                 found = self.value(inner, one, (*keys, name))

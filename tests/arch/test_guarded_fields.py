@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 import msgspec
 import pytest
 
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, shape_of
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, schema_of
 from mesh.acl.entries import require_write
 from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import TEAM_KINDS, may_manage
@@ -105,7 +105,7 @@ def needs_mesh_write(kind: str) -> bool:
 def suspects() -> set[tuple[str, str]]:
     fields = {kind.name: supported_fields(kind.spec) for kind in KINDS if kind.name in TEAM_KINDS}
     fields |= {
-        kind: set(entry_fields(shape_of(one))) for kind, one in KIND_CLASSES.items() if not needs_mesh_write(kind)
+        kind: set(entry_fields(schema_of(one))) for kind, one in KIND_CLASSES.items() if not needs_mesh_write(kind)
     }
     fields |= {"service": set(struct_fields(Service)), "check": set(struct_fields(CheckDefinition))}
     return {

@@ -45,7 +45,7 @@ from mesh.traffic.graph import by_name
 DEFAULTS_KINDS = ("service-defaults", "proxy-defaults")  # the config entries that declare protocols
 _OTHER_KINDS = ("rate-limit", "api-gateway")  # they have notices, and `stored_entries` does not read them
 _Sources = Mapping[str, set[str]]  # by destination; all names are folded
-_SHAPES = {kind.name: kind.spec for kind in KINDS}
+_SCHEMAS = {kind.name: kind.spec for kind in KINDS}
 
 
 class PolicyChecks:
@@ -191,8 +191,8 @@ def _closed_effect(policy: AccessPolicy) -> str:
 def _fault(document: Document) -> str:
     if UNREADABLE in document.notes:
         return UNREADABLE
-    shape = _SHAPES.get(document.kind)
-    for fault in judge(shape, document.spec).faults if shape is not None else ():
+    schema = _SCHEMAS.get(document.kind)
+    for fault in judge(schema, document.spec).faults if schema is not None else ():
         return f"{path_of(('spec', *fault.keys))}: {fault.text}"
     try:
         translate(document)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from agent.api.acl.family import AclFamily, body_fields
-from agent.api.acl.shapes import Token, token_shape
+from agent.api.acl.shapes import Token, token_json
 from agent.api.common.endpoints import route
 from agent.http.permission import ANYBODY
 from agent.http.request import ApiRequest, ApiResponse, json_response
@@ -47,7 +47,7 @@ class LoginApi(AclFamily):
         if not method or not bearer:
             raise InvalidRequest(f"Bad request: {'BearerToken' if method else 'AuthMethod'} is missing")
         token = await self._login_there(LoginCall(method, bearer, fields.text_map("Meta")))
-        return json_response(token_shape(token, await self._names(AclPolicy), await self._names(AclRole)))
+        return json_response(token_json(token, await self._names(AclPolicy), await self._names(AclRole)))
 
     @route(
         "POST /v1/acl/logout",

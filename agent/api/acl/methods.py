@@ -79,7 +79,7 @@ class AuthMethodsApi(AclFamily):
     async def _get(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Bad request: Missing auth method name")
         rows, result = await self._seen(request, AclAuthMethod, name)
-        return result.response(_method_shape(only(rows, "auth method")))
+        return result.response(_method_json(only(rows, "auth method")))
 
     @route(
         "PUT /v1/acl/auth-method",
@@ -92,7 +92,7 @@ class AuthMethodsApi(AclFamily):
         fields = body_fields(request, METHOD_FIELDS, "AuthMethod")
         method = read_method(fields, fields.text("Name"))
         old = next(iter(await self._rows(AclAuthMethod, method.name)), None)
-        return json_response(_method_shape(await self._put(request, method, old)))
+        return json_response(_method_json(await self._put(request, method, old)))
 
     @route(
         "PUT /v1/acl/auth-method/:name",
@@ -107,7 +107,7 @@ class AuthMethodsApi(AclFamily):
         if fields.text("Name") not in ("", name):
             raise InvalidRequest("Bad request: AuthMethod Name in URL and payload do not match")
         old = next(iter(await self._rows(AclAuthMethod, name)), None)
-        return json_response(_method_shape(await self._put(request, read_method(fields, name), old)))
+        return json_response(_method_json(await self._put(request, read_method(fields, name), old)))
 
     async def _put(self, request: ApiRequest, method: AclAuthMethod, old: AclAuthMethod | None) -> AclAuthMethod:
         if old is not None and old.kind != method.kind:
@@ -137,7 +137,7 @@ class AuthMethodsApi(AclFamily):
     async def _list_rules(self, request: ApiRequest) -> ApiResponse:
         wanted = request.params.get("authmethod")
         rows, result = await self._seen(request, AclBindingRule)
-        return result.response([_rule_shape(row) for row in rows if wanted in ("", row.auth_method)])
+        return result.response([_rule_json(row) for row in rows if wanted in ("", row.auth_method)])
 
     @route(
         "GET /v1/acl/binding-rule/:id",
@@ -150,7 +150,7 @@ class AuthMethodsApi(AclFamily):
     async def _get_rule(self, request: ApiRequest) -> ApiResponse:
         rule_id = request.capture("id", "Bad request: Missing binding rule ID")
         rows, result = await self._seen(request, AclBindingRule, rule_id)
-        return result.response(_rule_shape(only(rows, "binding rule")))
+        return result.response(_rule_json(only(rows, "binding rule")))
 
     @route(
         "PUT /v1/acl/binding-rule",
@@ -164,7 +164,7 @@ class AuthMethodsApi(AclFamily):
         if fields.text("ID"):
             raise InvalidRequest("Bad request: Cannot specify the ID when creating a new binding rule")
         rule = await self._read_rule(fields, self._runtime.new_uuid())
-        return json_response(_rule_shape(await self._write(request, rule)))
+        return json_response(_rule_json(await self._write(request, rule)))
 
     @route(
         "PUT /v1/acl/binding-rule/:id",
@@ -184,7 +184,7 @@ class AuthMethodsApi(AclFamily):
         rule = await self._read_rule(fields, rule_id)
         if rule.auth_method != old.auth_method:
             raise Refused("the AuthMethod field of an Binding Rule is immutable")
-        return json_response(_rule_shape(await self._write(request, rule, old)))
+        return json_response(_rule_json(await self._write(request, rule, old)))
 
     async def _read_rule(self, fields: Fields, rule_id: str) -> AclBindingRule:
         rule = read_binding_rule(fields, rule_id)
@@ -211,7 +211,7 @@ class AuthMethodsApi(AclFamily):
 
 
 def _method_entry(method: AclAuthMethod) -> AuthMethodEntry:
-    shape: AuthMethodEntry = {
+    json_form: AuthMethodEntry = {
         "Name": method.name,
         "Type": method.kind,
         "DisplayName": method.display_name,
@@ -221,15 +221,15 @@ def _method_entry(method: AclAuthMethod) -> AuthMethodEntry:
         "CreateIndex": method.create_index,
         "ModifyIndex": method.modify_index,
     }
-    return omit_empty(shape, AuthMethodEntry)
+    return omit_empty(json_form, AuthMethodEntry)
 
 
-def _method_shape(method: AclAuthMethod) -> AuthMethod:
+def _method_json(method: AclAuthMethod) -> AuthMethod:
     return {"Config": method.config, **_method_entry(method)}
 
 
-def _rule_shape(rule: AclBindingRule) -> BindingRule:
-    shape: BindingRule = {
+def _rule_json(rule: AclBindingRule) -> BindingRule:
+    json_form: BindingRule = {
         "ID": rule.rule_id,
         "Description": rule.description,
         "AuthMethod": rule.auth_method,
@@ -240,4 +240,4 @@ def _rule_shape(rule: AclBindingRule) -> BindingRule:
         "CreateIndex": rule.create_index,
         "ModifyIndex": rule.modify_index,
     }
-    return omit_empty(shape, BindingRule)
+    return omit_empty(json_form, BindingRule)

@@ -26,7 +26,7 @@ class AclModeApi(StateFamily):
     @route("GET /v1/acl/mode", "Read the ACL mode and default policy", ANYBODY, answer=ClusterMode)
     async def _get(self, request: ApiRequest) -> ApiResponse:
         mode, _ = await self._read(request, GetAclMode())
-        return json_response(_shape(mode))
+        return json_response(_mode_json(mode))
 
     @route(
         "PUT /v1/acl/mode",
@@ -43,8 +43,8 @@ class AclModeApi(StateFamily):
         new = AclMode(cast(Mode, mode), cast(Default, default))
         if not require_applied(await self._backend(request).apply(AclModeSet(new, old.modify_index))):
             raise Refused("the ACL mode was changed by another request; read it again and retry")
-        return json_response(_shape(new))
+        return json_response(_mode_json(new))
 
 
-def _shape(mode: AclMode) -> ClusterMode:
+def _mode_json(mode: AclMode) -> ClusterMode:
     return {"Mode": mode.mode, "DefaultPolicy": mode.default}

@@ -6,7 +6,7 @@ from typing import Annotated, TypedDict
 from msgspec.structs import replace
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields, only
-from agent.api.acl.shapes import Policy, PolicyEntry, Role, policy_entry, policy_shape, role_shape
+from agent.api.acl.shapes import Policy, PolicyEntry, Role, policy_entry, policy_json, role_json
 from agent.api.common.endpoints import route
 from agent.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role, read_template
 from agent.definitions.acl_token import UUID
@@ -69,7 +69,7 @@ class PoliciesApi(AclFamily):
 
     async def _show(self, request: ApiRequest, key: str) -> ApiResponse:
         rows, result = await self._seen(request, AclPolicy, key)
-        return result.response(policy_shape(only(rows, "policy")))
+        return result.response(policy_json(only(rows, "policy")))
 
     @route("PUT /v1/acl/policy", "Create a policy", by_agent("acl", "write"), body=POLICY_FIELDS, answer=Policy)
     async def _create(self, request: ApiRequest) -> ApiResponse:
@@ -77,7 +77,7 @@ class PoliciesApi(AclFamily):
         if fields.text("ID"):
             raise InvalidRequest("Bad request: Cannot specify the ID when creating a new policy")
         policy = read_policy(fields, self._runtime.new_uuid())
-        return json_response(policy_shape(await self._write(request, policy)))
+        return json_response(policy_json(await self._write(request, policy)))
 
     @route("PUT /v1/acl/policy/:id", "Update a policy", by_agent("acl", "write"), body=POLICY_FIELDS, answer=Policy)
     async def _update(self, request: ApiRequest) -> ApiResponse:
@@ -89,7 +89,7 @@ class PoliciesApi(AclFamily):
             raise Refused(f"cannot find policy {policy_id}")
         builtin = BUILTIN_POLICIES.get(policy_id)
         policy = read_policy(fields, policy_id) if builtin is None else _renamed(fields, old, builtin)
-        return json_response(policy_shape(await self._write(request, policy, old)))
+        return json_response(policy_json(await self._write(request, policy, old)))
 
     @route("DELETE /v1/acl/policy/:id", "Delete a policy", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))
     async def _remove(self, request: ApiRequest) -> ApiResponse:
@@ -105,7 +105,7 @@ class PoliciesApi(AclFamily):
     async def _list_roles(self, request: ApiRequest) -> ApiResponse:
         wanted, names = request.params.get("policy"), await self._names(AclPolicy)
         rows, result = await self._seen(request, AclRole)
-        return result.response([role_shape(row, names) for row in rows if not wanted or wanted in row.grants.policies])
+        return result.response([role_json(row, names) for row in rows if not wanted or wanted in row.grants.policies])
 
     @route(
         "GET /v1/acl/role/:id",
@@ -132,7 +132,7 @@ class PoliciesApi(AclFamily):
 
     async def _show_role(self, request: ApiRequest, key: str) -> ApiResponse:
         rows, result = await self._seen(request, AclRole, key)
-        return result.response(role_shape(only(rows, "role"), await self._names(AclPolicy)))
+        return result.response(role_json(only(rows, "role"), await self._names(AclPolicy)))
 
     @route("PUT /v1/acl/role", "Create a role", by_agent("acl", "write"), body=ROLE_FIELDS, answer=Role)
     async def _create_role(self, request: ApiRequest) -> ApiResponse:
@@ -140,7 +140,7 @@ class PoliciesApi(AclFamily):
         if fields.text("ID"):
             raise InvalidRequest("Bad request: Cannot specify the ID when creating a new role")
         role = read_role(fields, self._runtime.new_uuid(), await self._rows(AclPolicy))
-        return json_response(role_shape(await self._write(request, role), await self._names(AclPolicy)))
+        return json_response(role_json(await self._write(request, role), await self._names(AclPolicy)))
 
     @route("PUT /v1/acl/role/:id", "Update a role", by_agent("acl", "write"), body=ROLE_FIELDS, answer=Role)
     async def _update_role(self, request: ApiRequest) -> ApiResponse:
@@ -151,7 +151,7 @@ class PoliciesApi(AclFamily):
         if old is None or old.role_id != role_id:
             raise Refused(f"cannot find role {role_id}")
         role = read_role(fields, role_id, await self._rows(AclPolicy))
-        return json_response(role_shape(await self._write(request, role, old), await self._names(AclPolicy)))
+        return json_response(role_json(await self._write(request, role, old), await self._names(AclPolicy)))
 
     @route("DELETE /v1/acl/role/:id", "Delete a role", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))
     async def _remove_role(self, request: ApiRequest) -> ApiResponse:
@@ -167,7 +167,7 @@ class PoliciesApi(AclFamily):
         answer=dict[str, TemplateEntry],
     )
     async def _templates(self, request: ApiRequest) -> ApiResponse:
-        return json_response({name: _template_shape(template) for name, template in TEMPLATES.items()})
+        return json_response({name: _template_json(template) for name, template in TEMPLATES.items()})
 
     @route(
         "GET /v1/acl/templated-policy/name/:template",
@@ -177,7 +177,7 @@ class PoliciesApi(AclFamily):
         others=(NOT_FOUND,),
     )
     async def _template(self, request: ApiRequest) -> ApiResponse:
-        return json_response(_template_shape(_template(request)))
+        return json_response(_template_json(_template(request)))
 
     @route(
         "POST /v1/acl/templated-policy/preview/:template",
@@ -194,7 +194,7 @@ class PoliciesApi(AclFamily):
         rules = template.rules(filled.name)
         name = f"synthetic-policy-{hashlib.blake2b(filled.name.encode(), digest_size=16).hexdigest()}"  # Consul's form
         policy = AclPolicy(template.template_id, name, template.description, rules_text(rules), rules)
-        return json_response(policy_shape(policy))
+        return json_response(policy_json(policy))
 
 
 def _renamed(fields: Fields, old: AclPolicy, builtin: AclPolicy) -> AclPolicy:
@@ -222,7 +222,7 @@ def _template(request: ApiRequest) -> Template:
     return TEMPLATES[name]
 
 
-def _template_shape(template: Template) -> TemplateEntry:
+def _template_json(template: Template) -> TemplateEntry:
     return {
         "TemplateName": template.name,
         "Schema": _NAME_SCHEMA if template.takes_name else "",

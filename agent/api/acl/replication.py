@@ -53,7 +53,7 @@ class ReplicationApi(AclFamily):
     async def _get(self, _: ApiRequest) -> ApiResponse:
         report = await self._call(AclCopyCall())
         is_copied = bool(report.datacenter)
-        shape: Replication = {
+        json_form: Replication = {
             "Enabled": is_copied,
             "Running": is_copied,
             "SourceDatacenter": report.datacenter,
@@ -65,4 +65,4 @@ class ReplicationApi(AclFamily):
             "LastError": rfc3339(report.failed_at_s),
             "LastErrorMessage": report.problem,
         }
-        return json_response(shape)
+        return json_response(json_form)

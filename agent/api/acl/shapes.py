@@ -126,12 +126,12 @@ Names = Mapping[str, str]
 """Names of policies or roles, by ID."""
 
 
-def token_shape(token: AclToken, policies: Names, roles: Names) -> Token:
+def token_json(token: AclToken, policies: Names, roles: Names) -> Token:
     """Convert an ACL token to JSON. References to policies and roles that no longer exist are omitted.
 
     `policies` and `roles` are mappings from the ID of each existing policy or role to its name.
     """
-    shape: Token = {
+    json_form: Token = {
         "AccessorID": token.accessor,
         "SecretID": token.secret or HIDDEN,
         "Description": token.description,
@@ -145,12 +145,12 @@ def token_shape(token: AclToken, policies: Names, roles: Names) -> Token:
         "CreateIndex": token.create_index,
         "ModifyIndex": token.modify_index,
     }
-    return omit_empty(shape, Token)
+    return omit_empty(json_form, Token)
 
 
-def policy_shape(policy: AclPolicy) -> Policy:
+def policy_json(policy: AclPolicy) -> Policy:
     """Convert a policy to JSON, with its rules as they were submitted."""
-    shape: Policy = {
+    json_form: Policy = {
         "ID": policy.policy_id,
         "Name": policy.name,
         "Description": policy.description,
@@ -160,7 +160,7 @@ def policy_shape(policy: AclPolicy) -> Policy:
         "CreateIndex": policy.create_index,
         "ModifyIndex": policy.modify_index,
     }
-    return omit_empty(shape, Policy)
+    return omit_empty(json_form, Policy)
 
 
 def policy_entry(policy: AclPolicy) -> PolicyEntry:
@@ -176,9 +176,9 @@ def policy_entry(policy: AclPolicy) -> PolicyEntry:
     }
 
 
-def role_shape(role: AclRole, policies: Names) -> Role:
+def role_json(role: AclRole, policies: Names) -> Role:
     """Convert a role to JSON, with the names of its policies."""
-    shape: Role = {
+    json_form: Role = {
         "ID": role.role_id,
         "Name": role.name,
         "Description": role.description,
@@ -187,7 +187,7 @@ def role_shape(role: AclRole, policies: Names) -> Role:
         "CreateIndex": role.create_index,
         "ModifyIndex": role.modify_index,
     }
-    return omit_empty(shape, Role)
+    return omit_empty(json_form, Role)
 
 
 def _granted(grants: Grants, policies: Names) -> Granted:
@@ -203,10 +203,10 @@ def _granted(grants: Grants, policies: Names) -> Granted:
 
 
 def _templated(policy: mesh_acl.TemplatedPolicy) -> TemplatedPolicy:
-    shape: TemplatedPolicy = {"TemplateName": policy.template, "Datacenters": list(policy.datacenters)}
+    json_form: TemplatedPolicy = {"TemplateName": policy.template, "Datacenters": list(policy.datacenters)}
     if policy.name:
-        shape["TemplateVariables"] = {"name": policy.name}
-    return omit_empty(shape, TemplatedPolicy)
+        json_form["TemplateVariables"] = {"name": policy.name}
+    return omit_empty(json_form, TemplatedPolicy)
 
 
 def _links(ids: Sequence[str], names: Names) -> list[Link]:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields
-from agent.api.acl.shapes import ExpandedToken, FirstToken, Token, policy_shape, role_shape, token_shape
+from agent.api.acl.shapes import ExpandedToken, FirstToken, Token, policy_json, role_json, token_json
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, ready
 from agent.api.query_descriptions import FLAG
@@ -66,8 +66,8 @@ class TokensApi(AclFamily):
     async def _bootstrap(self, request: ApiRequest) -> ApiResponse:
         secret = body_fields(request, ("BootstrapSecret",), "Request").text("BootstrapSecret") if request.body else ""
         token = await self._make_first(FirstTokenCall(secret))
-        shape = token_shape(token, await self._names(AclPolicy), {})
-        return json_response({"ID": token.secret, **shape})
+        json_form = token_json(token, await self._names(AclPolicy), {})
+        return json_response({"ID": token.secret, **json_form})
 
     # -- reading
 
@@ -86,7 +86,7 @@ class TokensApi(AclFamily):
         policies, roles = await self._names(AclPolicy), await self._names(AclRole)
         rows, result = await self._whole(request)
         found = [row for row in rows if _fits(row, wanted)]
-        return await ready(self._rows_response(request, found, result, lambda row: token_shape(row, policies, roles)))
+        return await ready(self._rows_response(request, found, result, lambda row: token_json(row, policies, roles)))
 
     @route(
         "GET /v1/acl/token/:id",
@@ -114,18 +114,18 @@ class TokensApi(AclFamily):
     async def _token_response(self, request: ApiRequest, token: AclToken, result: ReadResult) -> ApiResponse:
         policies, roles = await self._rows(AclPolicy), await self._rows(AclRole)
         names = {row.policy_id: row.name for row in policies}
-        shape = token_shape(token, names, {row.role_id: row.name for row in roles})
+        json_form = token_json(token, names, {row.role_id: row.name for row in roles})
         if not request.params.has("expanded"):
-            return result.response(shape)
+            return result.response(json_form)
         of_roles = [row for row in roles if row.role_id in token.roles]
         linked = {*token.grants.policies, *(policy for role in of_roles for policy in role.grants.policies)}
         expanded: ExpandedToken = {
-            "ExpandedPolicies": [policy_shape(row) for row in policies if row.policy_id in linked],
-            "ExpandedRoles": [role_shape(row, names) for row in of_roles],
+            "ExpandedPolicies": [policy_json(row) for row in policies if row.policy_id in linked],
+            "ExpandedRoles": [role_json(row, names) for row in of_roles],
             "AgentACLDefaultPolicy": (await self._agents_own.read(GetAclMode(), ReadOptions())).value.default,
             "AgentACLDownPolicy": self._config.down_policy,
             "ResolvedByAgent": self._node,
-            **shape,
+            **json_form,
         }
         return result.response(expanded)
 
@@ -140,7 +140,7 @@ class TokensApi(AclFamily):
         written = await self._write(request, token, old, life_s=life_s)
         for found in await self._rows(AclToken, token.accessor) if life_s else ():
             written = replace(written, created_at_s=found.created_at_s, expires_at_s=found.expires_at_s)
-        return json_response(token_shape(written, await self._names(AclPolicy), await self._names(AclRole)))
+        return json_response(token_json(written, await self._names(AclPolicy), await self._names(AclRole)))
 
     @route("PUT /v1/acl/token", "Create a token", by_agent("acl", "write"), body=TOKEN_FIELDS, answer=Token)
     async def _create(self, request: ApiRequest) -> ApiResponse:

@@ -85,14 +85,16 @@ class AclUsageApi(StateFamily):
         rules = (await self._agents_own.read(ListIntentions(), ReadOptions())).value
         result: AclUsage = {
             "Uses": [
-                _shape(note) for note in notes if accessor in ("", note.accessor) and (note.refused or not only_denied)
+                _use_json(note)
+                for note in notes
+                if accessor in ("", note.accessor) and (note.refused or not only_denied)
             ],
             "CallsWithoutIntention": _undecided(await self._edges(SINCE_S), rules),
         }
         return json_response(result)
 
 
-def _shape(note: Note) -> Use:
+def _use_json(note: Note) -> Use:
     return {
         "AccessorID": note.accessor,
         "Resource": note.resource,

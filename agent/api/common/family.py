@@ -35,7 +35,7 @@ from mesh.model.slices import Sliced, fits_one_step
 
 RowT = TypeVar("RowT")
 ValueT = TypeVar("ValueT")
-ShapeT = TypeVar("ShapeT", bound=Mapping[str, object])
+JsonT = TypeVar("JsonT", bound=Mapping[str, object])
 
 BODY_KEPT_BYTES_MAX = 64 * 1024  # the largest response body that is cached
 KEPT_BYTES_MAX = 8 * 1024 * 1024  # the cache size of one endpoint family
@@ -218,55 +218,55 @@ class StateFamily(Endpoints):
         return result.value, ReadResult(_visible_meta(request, result.meta), options)
 
     def _respond_with_rows(
-        self, request: ApiRequest, query: ReadQuery[tuple[RowT, ...]], shape: Callable[[RowT], ShapeT], kind: RowKind
+        self, request: ApiRequest, query: ReadQuery[tuple[RowT, ...]], to_json: Callable[[RowT], JsonT], kind: RowKind
     ) -> Reply:
         """Run a state query and respond with its results as a JSON list, filtered by `?filter=` if that is given.
 
-        `shape` is the function that converts one result to JSON. `kind` is the type of the results, which determines
+        `to_json` is the function that converts one result to JSON. `kind` is the type of the results, which determines
         the fields that the filter may use.
         """
         return self._respond(
-            request, query, lambda rows, result: self._rows_response(request, rows, result, shape, kind, is_kept=True)
+            request, query, lambda rows, result: self._rows_response(request, rows, result, to_json, kind, is_kept=True)
         )
 
     async def _list_of(
         self,
         request: ApiRequest,
         query: ReadQuery[tuple[RowT, ...]],
-        shape: Callable[[RowT], Any],
+        to_json: Callable[[RowT], Any],
         kind: RowKind | None = None,
     ) -> ApiResponse:
-        """Run a state query and respond with its rows. See `_rows_response` for `shape` and `kind`."""
-        return await ready(self._rows_response(request, *await self._read(request, query), shape, kind))
+        """Run a state query and respond with its rows. See `_rows_response` for `to_json` and `kind`."""
+        return await ready(self._rows_response(request, *await self._read(request, query), to_json, kind))
 
     def _rows_response(
         self,
         request: ApiRequest,
         rows: Sequence[RowT],
         result: ReadResult,
-        shape: Callable[[RowT], Any],
+        to_json: Callable[[RowT], Any],
         kind: RowKind | None = None,
         *,
         is_kept: bool = False,
     ) -> Reply:
         """Respond with `rows` as a JSON list. A long list is encoded in slices, once for all identical requests.
 
-        `shape` converts one row to JSON, and must be the same for all requests that get the same `rows` object. If
+        `to_json` converts one row to JSON, and must be the same for all requests that get the same `rows` object. If
         `kind` is given, `?filter=` applies. `is_kept` means that the store returns the same object until it changes.
         """
         expression = request.params.get("filter") if kind else ""
         if expression and kind:
             if len(expression) <= _PLAIN_FILTER_CHARS_MAX and "matches" not in expression and fits_one_step(rows):
-                return result.response(filtered(request, [shape(row) for row in rows], kind))
+                return result.response(filtered(request, [to_json(row) for row in rows], kind))
             return self._sliced(
-                rows, result, f"{kind} {expression}", lambda: json_list(rows, shape, matcher(request, kind))
+                rows, result, f"{kind} {expression}", lambda: json_list(rows, to_json, matcher(request, kind))
             )
         is_kept = is_kept or result.options.min_index > 0  # blocking queries that wake together get the same object
         if is_kept and (known := self._given.known(rows, result.headers)) is not None:
             return known
         if not fits_one_step(rows):
-            return self._sliced(rows, result, "", lambda: json_list(rows, shape), is_kept=is_kept)
-        response = result.response([shape(row) for row in rows])
+            return self._sliced(rows, result, "", lambda: json_list(rows, to_json), is_kept=is_kept)
+        response = result.response([to_json(row) for row in rows])
         return self._given.keep(rows, response) if is_kept else response
 
     async def _sliced(
@@ -285,13 +285,13 @@ class StateFamily(Endpoints):
             response.large = body
         return self._given.keep(rows, response) if is_kept else response
 
-    def _response(self, value: ValueT, result: ReadResult, shape: Callable[[ValueT], object]) -> ApiResponse:
-        """Convert the query result `value` with the function `shape`, and return it as JSON with X-Consul-* headers.
+    def _response(self, value: ValueT, result: ReadResult, to_json: Callable[[ValueT], object]) -> ApiResponse:
+        """Convert the query result `value` with the function `to_json`, and return it as JSON with X-Consul-* headers.
 
-        The encoded body is reused if it is cached for the same object. `shape` is not part of the cache key, so always
-        pass the same function for results of the same type.
+        The encoded body is reused if it is cached for the same object. `to_json` is not part of the cache key, so
+        always pass the same function for results of the same type.
         """
-        return self._given.response(value, result.headers, shape)
+        return self._given.response(value, result.headers, to_json)
 
     async def _when_any_changed(
         self,

@@ -45,9 +45,9 @@ def rfc3339(unix_s: float) -> str:
     return f"{moment:%Y-%m-%dT%H:%M:%S}{fraction}Z"
 
 
-def node_shape(node: Node, peer: str = "") -> answers.Node:
+def node_json(node: Node, peer: str = "") -> answers.Node:
     """Convert a node to a row of /v1/catalog/nodes."""
-    shape: answers.Node = {
+    json_form: answers.Node = {
         "ID": node.node_id,
         "Node": node.node,
         "Address": node.address,
@@ -55,25 +55,25 @@ def node_shape(node: Node, peer: str = "") -> answers.Node:
         "TaggedAddresses": dict(sorted(node.tagged_addresses.items())),
         "Meta": dict(sorted(node.meta.items())),
         "PeerName": peer,
-        "Locality": locality_shape(node.locality),
+        "Locality": locality_json(node.locality),
         "CreateIndex": node.create_index,
         "ModifyIndex": node.modify_index,
     }
-    return omit_empty(shape, answers.Node)
+    return omit_empty(json_form, answers.Node)
 
 
-def locality_shape(locality: Locality | None) -> answers.Locality:
+def locality_json(locality: Locality | None) -> answers.Locality:
     """Convert a locality to JSON. None becomes an empty object."""
     if locality is None:
         return {}
-    shape: answers.Locality = {"Region": locality.region, "Zone": locality.zone}
-    return omit_empty(shape, answers.Locality)
+    json_form: answers.Locality = {"Region": locality.region, "Zone": locality.zone}
+    return omit_empty(json_form, answers.Locality)
 
 
-def service_node_shape(row: ServiceNode, peer: str = "") -> answers.CatalogService:
+def service_node_json(row: ServiceNode, peer: str = "") -> answers.CatalogService:
     """Convert an instance to a row of /v1/catalog/service/:service. The indexes are those of the service."""
     node, service = row.node, row.service
-    shape: answers.CatalogService = {
+    json_form: answers.CatalogService = {
         "ID": node.node_id,
         "Node": node.node,
         "Address": node.address,
@@ -85,60 +85,60 @@ def service_node_shape(row: ServiceNode, peer: str = "") -> answers.CatalogServi
         "ServiceName": service.service,
         "ServiceTags": list(service.tags),
         "ServiceAddress": service.address,
-        "ServiceTaggedAddresses": tagged_addresses_shape(service.tagged_addresses),
-        "ServiceWeights": weights_shape(service),
+        "ServiceTaggedAddresses": tagged_addresses_json(service.tagged_addresses),
+        "ServiceWeights": weights_json(service),
         "ServiceMeta": dict(sorted(service.meta.items())),
         "ServicePort": service.port,
-        "ServicePorts": ports_shape(service),
+        "ServicePorts": ports_json(service),
         "ServiceSocketPath": service.socket_path,
         "ServiceEnableTagOverride": service.enable_tag_override,
-        "ServiceLocality": locality_shape(service.locality) or None,
-        "ServiceProxy": proxy_shape(service.proxy),
-        "ServiceConnect": connect_shape(service),
+        "ServiceLocality": locality_json(service.locality) or None,
+        "ServiceProxy": proxy_json(service.proxy),
+        "ServiceConnect": connect_json(service),
         "PeerName": peer,
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
     }
-    return omit_empty(shape, answers.CatalogService)
+    return omit_empty(json_form, answers.CatalogService)
 
 
-def node_service_shape(service: Service, peer: str = "") -> answers.NodeService:
+def node_service_json(service: Service, peer: str = "") -> answers.NodeService:
     """Convert a service to the JSON of /v1/catalog/node and /v1/health/service."""
-    shape: answers.NodeService = {
+    json_form: answers.NodeService = {
         "Kind": service.kind,
         "ID": service.service_id,
         "Service": service.service,
         "Tags": list(service.tags),
         "Address": service.address,
-        "TaggedAddresses": tagged_addresses_shape(service.tagged_addresses),
+        "TaggedAddresses": tagged_addresses_json(service.tagged_addresses),
         "Meta": dict(sorted(service.meta.items())),
         "Port": service.port,
-        "Ports": ports_shape(service),
+        "Ports": ports_json(service),
         "SocketPath": service.socket_path,
-        "Weights": weights_shape(service),
+        "Weights": weights_json(service),
         "EnableTagOverride": service.enable_tag_override,
-        "Proxy": proxy_shape(service.proxy),
-        "Connect": connect_shape(service),
+        "Proxy": proxy_json(service.proxy),
+        "Connect": connect_json(service),
         "PeerName": peer,
-        "Locality": locality_shape(service.locality),
+        "Locality": locality_json(service.locality),
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
     }
-    return omit_empty(shape, answers.NodeService)
+    return omit_empty(json_form, answers.NodeService)
 
 
-def tagged_addresses_shape(addresses: dict[str, ServiceAddress]) -> dict[str, answers.ServiceAddress]:
+def tagged_addresses_json(addresses: dict[str, ServiceAddress]) -> dict[str, answers.ServiceAddress]:
     """Convert a service's tagged addresses to JSON, sorted by tag."""
     return {tag: {"Address": one.address, "Port": one.port} for tag, one in sorted(addresses.items())}
 
 
-def proxy_shape(proxy: Proxy | None) -> answers.Proxy:
+def proxy_json(proxy: Proxy | None) -> answers.Proxy:
     """Convert a service's proxy configuration to JSON. None becomes an object with only the required fields."""
-    return _NO_PROXY if proxy is None else _proxy_shape(proxy)
+    return _NO_PROXY if proxy is None else _proxy_json(proxy)
 
 
-def _proxy_shape(proxy: Proxy) -> answers.Proxy:
-    shape: answers.Proxy = {
+def _proxy_json(proxy: Proxy) -> answers.Proxy:
+    json_form: answers.Proxy = {
         "DestinationServiceName": proxy.destination_service_name,
         "DestinationServiceID": proxy.destination_service_id,
         "LocalServiceAddress": proxy.local_service_address,
@@ -148,32 +148,32 @@ def _proxy_shape(proxy: Proxy) -> answers.Proxy:
         "Mode": proxy.mode,
         "TransparentProxy": _transparent_proxy(proxy.transparent_proxy),
         "Config": proxy.config,
-        "Upstreams": [upstream_shape(upstream) for upstream in proxy.upstreams],
+        "Upstreams": [upstream_json(upstream) for upstream in proxy.upstreams],
         "MeshGateway": _mesh_gateway(proxy.mesh_gateway_mode),
         "Expose": _expose(proxy.expose),
     }
-    return omit_empty(shape, answers.Proxy)
+    return omit_empty(json_form, answers.Proxy)
 
 
 def _expose(expose: Expose) -> answers.Expose:
-    shape: answers.Expose = {"Checks": expose.checks, "Paths": [_exposed_path(path) for path in expose.paths]}
-    return omit_empty(shape, answers.Expose)
+    json_form: answers.Expose = {"Checks": expose.checks, "Paths": [_exposed_path(path) for path in expose.paths]}
+    return omit_empty(json_form, answers.Expose)
 
 
 def _exposed_path(path: ExposedPath) -> answers.ExposedPath:
-    shape: answers.ExposedPath = {
+    json_form: answers.ExposedPath = {
         "ListenerPort": path.listener_port,
         "Path": path.path,
         "LocalPathPort": path.local_path_port,
         "Protocol": path.protocol,
         "ParsedFromCheck": False,
     }
-    return omit_empty(shape, answers.ExposedPath)
+    return omit_empty(json_form, answers.ExposedPath)
 
 
-def upstream_shape(upstream: Upstream) -> answers.Upstream:
+def upstream_json(upstream: Upstream) -> answers.Upstream:
     """Convert a proxy's upstream to JSON."""
-    shape: answers.Upstream = {
+    json_form: answers.Upstream = {
         "DestinationType": upstream.destination_type,
         "DestinationName": upstream.destination_name,
         "DestinationPort": upstream.destination_port,
@@ -185,12 +185,12 @@ def upstream_shape(upstream: Upstream) -> answers.Upstream:
         "Config": upstream.config,
         "MeshGateway": _mesh_gateway(upstream.mesh_gateway_mode),
     }
-    return omit_empty(shape, answers.Upstream)
+    return omit_empty(json_form, answers.Upstream)
 
 
-def check_shape(check: Check, peer: str = "") -> answers.HealthCheck:
+def check_json(check: Check, peer: str = "") -> answers.HealthCheck:
     """Convert a check to a row of /v1/health/checks and similar endpoints."""
-    shape: answers.HealthCheck = {
+    json_form: answers.HealthCheck = {
         "Node": check.node,
         "CheckID": check.check_id,
         "Name": check.name,
@@ -209,22 +209,22 @@ def check_shape(check: Check, peer: str = "") -> answers.HealthCheck:
         "ModifyIndex": check.modify_index,
     }
     if peer:
-        shape["PeerName"] = peer
-    return shape
+        json_form["PeerName"] = peer
+    return json_form
 
 
-def service_health_shape(row: ServiceHealth, peer: str = "") -> answers.ServiceEntry:
+def service_health_json(row: ServiceHealth, peer: str = "") -> answers.ServiceEntry:
     """Convert an instance to a row of /v1/health/service/:service."""
     return {
-        "Node": node_shape(row.node, peer),
-        "Service": node_service_shape(row.service, peer),
-        "Checks": [check_shape(check, peer) for check in row.checks],
+        "Node": node_json(row.node, peer),
+        "Service": node_service_json(row.service, peer),
+        "Checks": [check_json(check, peer) for check in row.checks],
     }
 
 
-def kv_shape(entry: KvEntry) -> answers.KvPair:
+def kv_json(entry: KvEntry) -> answers.KvPair:
     """Convert a KV entry to JSON. An empty value becomes null."""
-    shape: answers.KvPair = {
+    json_form: answers.KvPair = {
         "LockIndex": entry.lock_index,
         "Key": entry.key,
         "Flags": entry.flags,
@@ -233,10 +233,10 @@ def kv_shape(entry: KvEntry) -> answers.KvPair:
         "CreateIndex": entry.create_index,
         "ModifyIndex": entry.modify_index,
     }
-    return omit_empty(shape, answers.KvPair)
+    return omit_empty(json_form, answers.KvPair)
 
 
-def session_shape(session: Session) -> answers.Session:
+def session_json(session: Session) -> answers.Session:
     """Convert a session to a row of /v1/session/list. The lock delay is in nanoseconds."""
     return {
         "ID": session.session_id,
@@ -252,7 +252,7 @@ def session_shape(session: Session) -> answers.Session:
     }
 
 
-def prepared_query_shape(query: PreparedQuery) -> answers.PreparedQuery:
+def prepared_query_json(query: PreparedQuery) -> answers.PreparedQuery:
     """Convert a prepared query to a row of /v1/query."""
     service, failover = query.service, query.service.failover
     return {
@@ -288,12 +288,12 @@ def prepared_query_shape(query: PreparedQuery) -> answers.PreparedQuery:
     }
 
 
-def intention_shape(intention: Intention) -> answers.Intention:
+def intention_json(intention: Intention) -> answers.Intention:
     """Convert an intention to JSON."""
     # Audit mode may come from the config entry.
     meta = intention.meta | ({MODE_KEY: "audit"} if intention.audit else {})
     peer, source = split_source(intention.source)
-    shape: answers.Intention = {
+    json_form: answers.Intention = {
         "ID": intention.intention_id,
         "Description": intention.description,
         "SourceNS": _NAMESPACE,
@@ -311,27 +311,27 @@ def intention_shape(intention: Intention) -> answers.Intention:
         "ModifyIndex": intention.modify_index,
     }
     if intention.action is not None:
-        shape["Action"] = intention.action
+        json_form["Action"] = intention.action
     if intention.asked_token:
-        shape["JWT"] = intention.asked_token
-    return omit_empty(shape, answers.Intention)
+        json_form["JWT"] = intention.asked_token
+    return omit_empty(json_form, answers.Intention)
 
 
-def config_entry_shape(entry: ConfigEntry) -> JsonObject:
+def config_entry_json(entry: ConfigEntry) -> JsonObject:
     """Convert a config entry to JSON, with its own fields next to Kind and Name."""
     entry = without_private_key(entry)  # servers of earlier releases return it
-    shape: JsonObject = {"Kind": entry.kind}
+    json_form: JsonObject = {"Kind": entry.kind}
     if entry.kind != "mesh":  # in Consul, the mesh entry has no name
-        shape["Name"] = entry.name
-    shape |= entry.body
+        json_form["Name"] = entry.name
+    json_form |= entry.body
     if entry.meta:
-        shape["Meta"] = dict(sorted(entry.meta.items()))
+        json_form["Meta"] = dict(sorted(entry.meta.items()))
     content = hashlib.sha256(canonical((entry.kind, entry.name, entry.body, entry.meta))).digest()
-    shape["Hash"] = int.from_bytes(content[:8], "big")  # depends only on the content
-    return shape | {"CreateIndex": entry.create_index, "ModifyIndex": entry.modify_index}
+    json_form["Hash"] = int.from_bytes(content[:8], "big")  # depends only on the content
+    return json_form | {"CreateIndex": entry.create_index, "ModifyIndex": entry.modify_index}
 
 
-def ca_roots_shape(roots: CaRoots) -> answers.CaRoots:
+def ca_roots_json(roots: CaRoots) -> answers.CaRoots:
     """Convert the CA roots to the JSON of /v1/connect/ca/roots, without private keys."""
     return {
         "ActiveRootID": roots.active_root_id,
@@ -341,7 +341,7 @@ def ca_roots_shape(roots: CaRoots) -> answers.CaRoots:
 
 
 def _ca_root(root: CaRoot) -> answers.CaRoot:
-    shape: answers.CaRoot = {
+    json_form: answers.CaRoot = {
         "ID": root.root_id,
         "Name": root.name,
         "SerialNumber": root.serial_number,
@@ -358,21 +358,21 @@ def _ca_root(root: CaRoot) -> answers.CaRoot:
         "ModifyIndex": root.modify_index,
     }
     if root.rotated_out_s:
-        shape["RotatedOutAt"] = rfc3339(root.rotated_out_s)
+        json_form["RotatedOutAt"] = rfc3339(root.rotated_out_s)
     if root.issuer_chain_pem:
-        shape["IssuerChain"] = list(root.issuer_chain_pem)
+        json_form["IssuerChain"] = list(root.issuer_chain_pem)
     if root.is_pending:
-        shape["Pending"] = True
-    return shape
+        json_form["Pending"] = True
+    return json_form
 
 
-def ports_shape(service: Service) -> list[answers.ServicePort]:
+def ports_json(service: Service) -> list[answers.ServicePort]:
     """Convert the named ports of a multi-port service to JSON."""
     return _named_ports(service.ports)
 
 
 def _named_ports(ports: tuple[ServicePort, ...]) -> list[answers.ServicePort]:
-    shapes: list[answers.ServicePort] = [
+    json_forms: list[answers.ServicePort] = [
         {
             "Name": one.name,
             "Port": one.port,
@@ -382,25 +382,25 @@ def _named_ports(ports: tuple[ServicePort, ...]) -> list[answers.ServicePort]:
         }
         for one in ports
     ]
-    return [omit_empty(shape, answers.ServicePort) for shape in shapes]
+    return [omit_empty(json_form, answers.ServicePort) for json_form in json_forms]
 
 
-def weights_shape(service: Service) -> answers.Weights:
+def weights_json(service: Service) -> answers.Weights:
     """Convert an instance's weights to JSON."""
     return {"Passing": service.weights.passing, "Warning": service.weights.warning}
 
 
-def connect_shape(service: Service) -> answers.Connect:
+def connect_json(service: Service) -> answers.Connect:
     """Return the `Connect` object, which shows whether an instance is Connect-native."""
     return {"Native": True} if service.connect_native else {}
 
 
 def _transparent_proxy(settings: TransparentProxy) -> answers.TransparentProxy:
-    shape: answers.TransparentProxy = {
+    json_form: answers.TransparentProxy = {
         "OutboundListenerPort": settings.outbound_listener_port,
         "DialedDirectly": settings.dialed_directly,
     }
-    return omit_empty(shape, answers.TransparentProxy)
+    return omit_empty(json_form, answers.TransparentProxy)
 
 
 def _mesh_gateway(mode: str) -> answers.MeshGateway:
@@ -409,7 +409,7 @@ def _mesh_gateway(mode: str) -> answers.MeshGateway:
 
 def _definition(definition: CheckDefinition) -> answers.CheckDefinition:
     """Convert the definition of a catalog-registered check to JSON, for external monitors."""
-    shape: answers.CheckDefinition = {
+    json_form: answers.CheckDefinition = {
         "HTTP": definition.http,
         "Header": {key: list(values) for key, values in sorted(definition.header.items())},
         "Method": definition.method,
@@ -433,14 +433,14 @@ def _definition(definition: CheckDefinition) -> answers.CheckDefinition:
         "DeregisterCriticalServiceAfter": _duration(definition.deregister_critical_service_after_s),
         "SessionName": definition.session_name,
     }
-    return omit_empty(shape, answers.CheckDefinition)
+    return omit_empty(json_form, answers.CheckDefinition)
 
 
 def _duration(seconds: float) -> str:
     return format_duration(seconds) if seconds else ""
 
 
-def coordinate_shape(coordinate: Coordinate) -> answers.Coordinate:
+def coordinate_json(coordinate: Coordinate) -> answers.Coordinate:
     """Convert a network coordinate to JSON."""
     return {
         "Vec": list(coordinate.vector),
@@ -450,4 +450,4 @@ def coordinate_shape(coordinate: Coordinate) -> answers.Coordinate:
     }
 
 
-_NO_PROXY = _proxy_shape(Proxy())  # shared, so it must never be modified
+_NO_PROXY = _proxy_json(Proxy())  # shared, so it must never be modified

@@ -68,7 +68,7 @@ class EventsApi(Endpoints):
         except LimitExceeded as error:
             text = "error broadcasting event: user event exceeds configured limit of 512 bytes before encoding"
             raise Refused(f"{text}: {error}. Shorten the payload, the name or the filters") from error
-        return json_response(_shape(event))
+        return json_response(_event_json(event))
 
     @route(
         "GET /v1/event/list",
@@ -98,14 +98,14 @@ class EventsApi(Endpoints):
         else:
             is_filtered = len(events) < len(self._events.recent())
         headers = index_header(_index(events)) + filtered_header(request, is_filtered=is_filtered)
-        return json_response([_shape(event) for event in events], headers=headers)
+        return json_response([_event_json(event) for event in events], headers=headers)
 
 
 def _index(events: Sequence[UserEvent]) -> int:
     return events[-1].index if events else 1
 
 
-def _shape(event: UserEvent) -> Event:
+def _event_json(event: UserEvent) -> Event:
     return {
         "ID": event.event_id,
         "Name": event.name,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import kv_shape
+from agent.api.common.shapes import kv_json
 from agent.api.query_descriptions import FLAG, NUMBER
 from agent.http.permission import by_servers
 from agent.http.promises import Promise
@@ -84,14 +84,14 @@ class KvApi(StateFamily):
             respond = partial(self._list_response, request, str, always=not key)
             return self._respond(request, ListKvKeys(prefix=key, separator=separator), respond)
         if params.has("recurse"):
-            return self._respond(request, ListKv(prefix=key), partial(self._list_response, request, kv_shape))
+            return self._respond(request, ListKv(prefix=key), partial(self._list_response, request, kv_json))
         _require_key(key)
         return self._respond(request, GetKv(key=key), _raw_response if params.has("raw") else self._entry_response)
 
     def _list_response(
         self,
         request: ApiRequest,
-        shape: Callable[[Any], object],
+        to_json: Callable[[Any], object],
         rows: Sequence[object],
         result: ReadResult,
         *,
@@ -99,7 +99,7 @@ class KvApi(StateFamily):
     ) -> Reply:
         """Respond with `rows` as a JSON list. An empty list results in a 404, unless `always` is true."""
         return (
-            self._rows_response(request, rows, result, shape)
+            self._rows_response(request, rows, result, to_json)
             if rows or always
             else ApiResponse(404, headers=result.headers)
         )
@@ -107,7 +107,7 @@ class KvApi(StateFamily):
     def _entry_response(self, entry: KvEntry | None, result: ReadResult) -> ApiResponse:
         if entry is None:
             return ApiResponse(404, headers=result.headers)
-        return self._response(entry, result, _one_shape)
+        return self._response(entry, result, _single_entry_json)
 
     @route(
         "PUT /v1/kv/:key",
@@ -203,8 +203,8 @@ def _raw_response(entry: KvEntry | None, result: ReadResult) -> ApiResponse:
     return ApiResponse(200, entry.value, _RAW_TYPE, result.headers + _RAW_HEADERS)
 
 
-def _one_shape(entry: KvEntry) -> list[answers.KvPair]:
-    return [kv_shape(entry)]
+def _single_entry_json(entry: KvEntry) -> list[answers.KvPair]:
+    return [kv_json(entry)]
 
 
 def _check_key(key: str) -> None:

@@ -5,7 +5,7 @@ from typing import Annotated, TypedDict, cast, get_args
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import session_shape
+from agent.api.common.shapes import session_json
 from agent.definitions.fields import reject_tenancy
 from agent.http.permission import Precheck, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
@@ -81,7 +81,7 @@ class SessionsApi(StateFamily):
         session = await self._backend(request).renew_session(session_id)
         if session is None:
             raise NotFound(f"Session id '{session_id}' not found")
-        return json_response([session_shape(session)])
+        return json_response([session_json(session)])
 
     @route(
         "GET /v1/session/info/:session",
@@ -92,7 +92,7 @@ class SessionsApi(StateFamily):
     )
     async def _info(self, request: ApiRequest) -> ApiResponse:
         session, result = await self._read(request, GetSession(request.capture("session", "Missing session")))
-        return result.response([] if session is None else [session_shape(session)])
+        return result.response([] if session is None else [session_json(session)])
 
     @route(
         "GET /v1/session/node/:node",
@@ -102,7 +102,7 @@ class SessionsApi(StateFamily):
         answer=list[answers.Session],
     )
     async def _of_node(self, request: ApiRequest) -> ApiResponse:
-        return await self._list_of(request, ListSessions(request.capture("node", "Missing node name")), session_shape)
+        return await self._list_of(request, ListSessions(request.capture("node", "Missing node name")), session_json)
 
     @route(
         "GET /v1/session/locks",
@@ -113,12 +113,12 @@ class SessionsApi(StateFamily):
     )
     async def _list_locks(self, request: ApiRequest) -> ApiResponse:
         locks, result = await self._read(request, ListLocks())
-        shapes: list[LockedKey] = [{"Key": lock.key, "Session": lock.session} for lock in locks]
-        return result.response(shapes)
+        json_forms: list[LockedKey] = [{"Key": lock.key, "Session": lock.session} for lock in locks]
+        return result.response(json_forms)
 
     @route("GET /v1/session/list", "List sessions", readable("session"), query=READ, answer=list[answers.Session])
     async def _list(self, request: ApiRequest) -> ApiResponse:
-        return await self._list_of(request, ListSessions(), session_shape)
+        return await self._list_of(request, ListSessions(), session_json)
 
 
 def _session(fields: Fields, session_id: str, own_node: str, ttl_s_min: float) -> Session:

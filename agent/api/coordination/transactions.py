@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import check_shape, kv_shape, node_service_shape, node_shape
+from agent.api.common.shapes import check_json, kv_json, node_json, node_service_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import check_row, node_row, service_row, with_upstream_types
 from agent.definitions.fields import reject_tenancy
@@ -193,22 +193,22 @@ async def _response(response: TransactionAnswer, headers: tuple[tuple[str, str],
         code = Code.PERMISSION_DENIED if Code.PERMISSION_DENIED in codes else codes[0]
         return json_response(failure, status=409, headers=(*headers, (CODE_HEADER, code)))
     if not fits_one_step(response.rows):
-        rows = await run_sliced(json_list(response.rows, _row_shape))
+        rows = await run_sliced(json_list(response.rows, _row_json))
         body = await run_sliced(enclosed(b'{"Results":', rows, b',"Errors":null}'))
         return ApiResponse(200, body.data, JSON_TYPE, headers)
-    result: TransactionResult = {"Results": [_row_shape(row) for row in response.rows], "Errors": None}
+    result: TransactionResult = {"Results": [_row_json(row) for row in response.rows], "Errors": None}
     return json_response(result, headers=headers)
 
 
-def _row_shape(row: ResultRow) -> TransactionRow:
+def _row_json(row: ResultRow) -> TransactionRow:
     if row.kv is not None:
-        return {"KV": kv_shape(row.kv)}
+        return {"KV": kv_json(row.kv)}
     if row.node is not None:
-        return {"Node": node_shape(row.node)}
+        return {"Node": node_json(row.node)}
     if row.service is not None:
-        return {"Service": node_service_shape(row.service)}
+        return {"Service": node_service_json(row.service)}
     assert row.check is not None, "a result is a row of one of the four kinds"
-    return {"Check": check_shape(row.check)}
+    return {"Check": check_json(row.check)}
 
 
 def _operation(item: object, datacenter: str) -> Operation:

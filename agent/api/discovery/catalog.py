@@ -8,7 +8,7 @@ from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.filtering import filtered, filtered_map, matcher
-from agent.api.common.shapes import node_service_shape, node_shape, service_node_shape
+from agent.api.common.shapes import node_json, node_service_json, service_node_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import (
     DEREGISTER_FIELDS,
@@ -58,7 +58,7 @@ class CatalogApi(StateFamily):
     )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
         peer, query = request.params.get("peer"), ListNodes(request.params.node_meta(), self._near(request))
-        return await self._list_of(request, of_peer(peer, query), lambda row: node_shape(row, peer), "node")
+        return await self._list_of(request, of_peer(peer, query), lambda row: node_json(row, peer), "node")
 
     @route(
         "GET /v1/catalog/services",
@@ -83,7 +83,7 @@ class CatalogApi(StateFamily):
             found = []
             for node in nodes:
                 for service in node.services if wanted <= node.node.meta.items() else ():
-                    if matches(service_node_shape(ServiceNode(node.node, service), peer)):
+                    if matches(service_node_json(ServiceNode(node.node, service), peer)):
                         found.append(service)
                     yield
             return (yield from tags_among(found))
@@ -120,7 +120,7 @@ class CatalogApi(StateFamily):
         )
         peer = request.params.get("peer")
         return self._respond_with_rows(
-            request, of_peer(peer, query), lambda row: service_node_shape(row, peer), "service-node"
+            request, of_peer(peer, query), lambda row: service_node_json(row, peer), "service-node"
         )
 
     @route(
@@ -136,12 +136,12 @@ class CatalogApi(StateFamily):
         if found is None:
             filtered(request, (), "node-service")  # reject an invalid filter even when there are no rows
             return result.response(None)
-        services = {service.service_id: node_service_shape(service, peer) for service in found.services}
-        shape: NodeServices = {
-            "Node": node_shape(found.node, peer),
+        services = {service.service_id: node_service_json(service, peer) for service in found.services}
+        json_form: NodeServices = {
+            "Node": node_json(found.node, peer),
             "Services": filtered_map(request, services, "node-service"),
         }
-        return result.response(shape)
+        return result.response(json_form)
 
     @route(
         "GET /v1/catalog/node-services/:node",
@@ -156,12 +156,12 @@ class CatalogApi(StateFamily):
         if found is None:
             filtered(request, (), "node-service")
             return result.response({"Node": None, "Services": None})
-        services = [node_service_shape(service, peer) for service in found.services]
-        shape: NodeServiceList = {
-            "Node": node_shape(found.node, peer),
+        services = [node_service_json(service, peer) for service in found.services]
+        json_form: NodeServiceList = {
+            "Node": node_json(found.node, peer),
             "Services": filtered(request, services, "node-service"),
         }
-        return result.response(shape)
+        return result.response(json_form)
 
     @route(
         "PUT /v1/catalog/register",

@@ -6,7 +6,7 @@ from typing import Annotated, TypedDict
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily, ready
-from agent.api.common.shapes import coordinate_shape
+from agent.api.common.shapes import coordinate_json
 from agent.http.permission import ANYBODY, Precheck, by_agent, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.strict_json import Fields, MalformedJson
@@ -55,7 +55,7 @@ class CoordinatesApi(StateFamily):
         del request
         found: dict[str, list[NodeCoordinates]] = {}
         for place in await self._places():
-            found.setdefault(place.datacenter, []).append(_shape(place.node, place.coordinate))
+            found.setdefault(place.datacenter, []).append(_node_coordinate_json(place.node, place.coordinate))
         rows: list[DatacenterCoordinates] = [
             {"Datacenter": name, "AreaID": "wan", "Coordinates": found[name]} for name in sorted(found)
         ]
@@ -123,8 +123,8 @@ def _number(value: object, default: float = 0.0) -> float:
 
 
 def _row(row: NodeCoordinate) -> NodeCoordinates:
-    return _shape(row.node, row.coordinate)
+    return _node_coordinate_json(row.node, row.coordinate)
 
 
-def _shape(name: str, coordinate: Coordinate) -> NodeCoordinates:
-    return {"Node": name, "Segment": "", "Coord": coordinate_shape(coordinate)}
+def _node_coordinate_json(name: str, coordinate: Coordinate) -> NodeCoordinates:
+    return {"Node": name, "Segment": "", "Coord": coordinate_json(coordinate)}

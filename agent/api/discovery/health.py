@@ -3,7 +3,7 @@
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import check_shape, service_health_shape
+from agent.api.common.shapes import check_json, service_health_json
 from agent.http.permission import by_agent, readable
 from agent.http.request import READ, ApiRequest, ApiResponse, Reply
 from mesh.model.check import Check
@@ -53,7 +53,7 @@ class HealthApi(StateFamily):
 
     async def _checks_of(self, request: ApiRequest, query: ReadQuery[tuple[Check, ...]]) -> ApiResponse:
         peer = request.params.get("peer")
-        return await self._list_of(request, of_peer(peer, query), lambda row: check_shape(row, peer), "check")
+        return await self._list_of(request, of_peer(peer, query), lambda row: check_json(row, peer), "check")
 
     @route(
         "GET /v1/health/service/:service",
@@ -86,5 +86,5 @@ class HealthApi(StateFamily):
         )
         peer = request.params.get("peer")
         return self._respond_with_rows(
-            request, of_peer(peer, query), lambda row: service_health_shape(row, peer), "service-health"
+            request, of_peer(peer, query), lambda row: service_health_json(row, peer), "service-health"
         )

@@ -12,8 +12,8 @@ from agent.api.common.answers import omit_empty
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import matcher
-from agent.api.common.shapes import check_shape, node_service_shape, node_shape, service_health_shape
-from agent.api.discovery.summaries import ServiceOverview, overview_shape, read_summary
+from agent.api.common.shapes import check_json, node_json, node_service_json, service_health_json
+from agent.api.discovery.summaries import ServiceOverview, overview_json, read_summary
 from agent.api.service_mesh.gateways import GATEWAY_ENTRIES, links_in
 from agent.http.permission import by_agent, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse
@@ -127,7 +127,7 @@ class InternalUiApi(StateFamily):
         answer=list[NodeOverview],
     )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
-        return await self._list_of(request, ListNodeHealth(), _node_shape, "node-health")
+        return await self._list_of(request, ListNodeHealth(), _node_json, "node-health")
 
     @route(
         "GET /v1/internal/ui/node/:node",
@@ -140,7 +140,7 @@ class InternalUiApi(StateFamily):
     async def _node(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("node", "Missing node name")
         nodes, result = await self._read(request, ListNodeHealth(name))
-        return result.response(_node_shape(nodes[0])) if nodes else ApiResponse(404, headers=result.headers)
+        return result.response(_node_json(nodes[0])) if nodes else ApiResponse(404, headers=result.headers)
 
     @route(
         "GET /v1/internal/ui/services",
@@ -227,14 +227,14 @@ class InternalUiApi(StateFamily):
             protocol = protocol_of(service, known)
         own = graph.services.get(service)
         metas = (nodes.meta, rules.meta, *(result.meta for result in entries))
-        shape: Topology = {
+        json_form: Topology = {
             "Protocol": protocol,
             "TransparentProxy": own is not None and own.is_transparent,
             "Upstreams": graph.upstreams(service),
             "Downstreams": graph.downstreams(service),
             "FilteredByACLs": False,
         }
-        return ReadResult.of_all(metas, options).response(shape)
+        return ReadResult.of_all(metas, options).response(json_form)
 
 
 def _matching(
@@ -242,7 +242,7 @@ def _matching(
 ) -> Sliced[tuple[ServiceSummary, ...]]:
     rows = []
     for row in (yield from instances_in_steps(nodes)):
-        if matches(service_health_shape(row, peer)):
+        if matches(service_health_json(row, peer)):
             rows.append(row)
         yield
     return tuple((yield from summaries_in_steps(rows)).values())
@@ -307,12 +307,12 @@ class _Graph:
     def upstreams(self, service: str) -> list[ConnectedService]:
         """Return the services that `service` calls."""
         edges = ((other, self._edge(service, name)) for name, other in sorted(self.services.items()) if name != service)
-        return [{**overview_shape(other), **edge} for other, edge in edges if edge is not None]
+        return [{**overview_json(other), **edge} for other, edge in edges if edge is not None]
 
     def downstreams(self, service: str) -> list[ConnectedService]:
         """Return the services that call `service`."""
         edges = ((other, self._edge(name, service)) for name, other in sorted(self.services.items()) if name != service)
-        return [{**overview_shape(other), **edge} for other, edge in edges if edge is not None]
+        return [{**overview_json(other), **edge} for other, edge in edges if edge is not None]
 
     def _edge(self, source: str, destination: str) -> Edge | None:
         """Return the topology link from the service `source` to the service `destination`, with its intention decision.
@@ -353,24 +353,24 @@ def _listed(service: ServiceSummary, behind_it: int, is_behind: bool) -> msgspec
     If the service is a gateway, `behind_it` is the number of services that it serves. `is_behind` is true if a gateway
     serves this service.
     """
-    shape: ListedService = {
-        **overview_shape(service, behind_it=behind_it),
+    json_form: ListedService = {
+        **overview_json(service, behind_it=behind_it),
         "ConnectedWithProxy": bool(service.proxy_modes),
         "ConnectedWithGateway": is_behind,
     }
-    return msgspec.Raw(msgspec.json.encode(shape))
+    return msgspec.Raw(msgspec.json.encode(json_form))
 
 
-def _node_shape(node: NodeHealth) -> NodeOverview:
-    row = node_shape(node.node)
+def _node_json(node: NodeHealth) -> NodeOverview:
+    row = node_json(node.node)
     return {
         "ID": row["ID"],
         "Node": row["Node"],
         "Address": row["Address"],
         "TaggedAddresses": row["TaggedAddresses"],
         "Meta": row["Meta"],
-        "Services": [node_service_shape(service) for service in node.services],
-        "Checks": [check_shape(check) for check in node.checks],
+        "Services": [node_service_json(service) for service in node.services],
+        "Checks": [check_json(check) for check in node.checks],
     }
 
 

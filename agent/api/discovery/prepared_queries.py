@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import prepared_query_shape, service_health_shape
+from agent.api.common.shapes import prepared_query_json, service_health_json
 from agent.api.query_descriptions import FLAG
 from agent.definitions.fields import reject_tenancy
 from agent.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
@@ -80,7 +80,7 @@ class PreparedQueriesApi(StateFamily):
     @route("GET /v1/query", "List prepared queries", readable("query"), query=READ, answer=list[answers.PreparedQuery])
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListPreparedQueries())
-        return result.response([prepared_query_shape(row) for row in rows])
+        return result.response([prepared_query_json(row) for row in rows])
 
     @route(
         "POST /v1/query",
@@ -125,7 +125,7 @@ class PreparedQueriesApi(StateFamily):
         row, result = await self._read(request, GetPreparedQuery(_id(request)))
         if row is None:
             return result.not_found(_NOT_FOUND)
-        return result.response([prepared_query_shape(row)])
+        return result.response([prepared_query_json(row)])
 
     @route(
         "PUT /v1/query/:query",
@@ -166,7 +166,7 @@ class PreparedQueriesApi(StateFamily):
             request.rights.require("query", "read", row.name)
         else:
             request.rights.require("acl", "write")
-        explained: QueryExplained = {"Query": prepared_query_shape(row), **result.repeated()}
+        explained: QueryExplained = {"Query": prepared_query_json(row), **result.repeated()}
         return result.response(explained)
 
     @route(
@@ -204,16 +204,16 @@ class PreparedQueriesApi(StateFamily):
         result = ReadResult(meta, options)
         if found is None:
             return result.not_found(_NOT_FOUND)
-        shape: QueryResult = {
+        json_form: QueryResult = {
             "Service": found.query.service.service,
-            "Nodes": [service_health_shape(row, found.peer) for row in found.rows],
+            "Nodes": [service_health_json(row, found.peer) for row in found.rows],
             "DNS": {"TTL": found.query.dns_ttl},
             "Datacenter": "" if found.peer else found.datacenter or self._datacenter,
             "PeerName": found.peer,
             "Failovers": found.failovers,
             **result.repeated(),
         }
-        return result.response(shape)
+        return result.response(json_form)
 
 
 def _id(request: ApiRequest, doing: str = "") -> str:

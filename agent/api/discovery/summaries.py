@@ -32,14 +32,14 @@ class ServiceOverview(TypedDict):
     ConnectNative: Annotated[bool, "True if the service handles mTLS itself"]
 
 
-def overview_shape(summary: ServiceSummary, *, behind_it: int = 0, addresses: Sequence[str] = ()) -> ServiceOverview:
+def overview_json(summary: ServiceSummary, *, behind_it: int = 0, addresses: Sequence[str] = ()) -> ServiceOverview:
     """Convert a service summary to JSON for the web UI.
 
     If the service is a gateway, `behind_it` is the number of services that it serves. `addresses` is the list of
     addresses at which an ingress gateway exposes the service.
     """
     gateway = {"AssociatedServiceCount": behind_it, "Addresses": list(addresses)}
-    shape: ServiceOverview = {
+    json_form: ServiceOverview = {
         "Kind": summary.kind,
         "Name": summary.name,
         "Datacenter": summary.datacenter,
@@ -54,7 +54,7 @@ def overview_shape(summary: ServiceSummary, *, behind_it: int = 0, addresses: Se
         "TransparentProxy": summary.is_transparent,
         "ConnectNative": summary.connect_native,
     }
-    return omit_empty(shape, ServiceOverview)
+    return omit_empty(json_form, ServiceOverview)
 
 
 async def read_summary(backend: Backend, options: ReadOptions) -> IndexedResult[CatalogSummary]:

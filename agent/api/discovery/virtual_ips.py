@@ -72,5 +72,5 @@ class VirtualIpsApi(StateFamily):
             if not taken.isdisjoint(row.manual) and fold(row.service) != fold(command.service)
         )
         moved: list[FormerHolder] = [{"ServiceName": {"Name": name}, "Peer": origin.peer} for name, origin in former]
-        shape: Assigned = {"Found": found, "UnassignedFrom": moved if found and moved else None}
-        return json_response(shape)
+        json_form: Assigned = {"Found": found, "UnassignedFrom": moved if found and moved else None}
+        return json_response(json_form)

@@ -10,7 +10,7 @@ from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filtered
-from agent.api.common.shapes import JsonObject, coordinate_shape
+from agent.api.common.shapes import JsonObject, coordinate_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
 from agent.api.local.host_facts import HostFacts, host_facts
@@ -137,7 +137,7 @@ class AgentVersion(TypedDict):
     FIPS: Annotated[str, "Always empty"]
 
 
-def member_shape(member: Member) -> GossipMember:
+def member_json(member: Member) -> GossipMember:
     """Convert a gossip member to a row of /v1/agent/members."""
     return {
         "Name": member.name,
@@ -206,7 +206,7 @@ class AgentApi(Endpoints):
     )
     async def _self(self, request: ApiRequest) -> ApiResponse:
         config = self._config
-        shape: AgentSelf = {
+        json_form: AgentSelf = {
             "Config": {
                 "Datacenter": config.datacenter,
                 "PrimaryDatacenter": config.token_datacenter,
@@ -219,13 +219,13 @@ class AgentApi(Endpoints):
                 "BindAddr": config.bind_address,
             },
             "DebugConfig": self._debug_config(),
-            "Coord": coordinate_shape(self._gossip.coordinate()),
-            "Member": member_shape(self._gossip.local_member()),
+            "Coord": coordinate_json(self._gossip.coordinate()),
+            "Member": member_json(self._gossip.local_member()),
             "Stats": self._statistics(),
             "Meta": dict(sorted(self._node().meta.items())),
             "xDS": self._xds(),
         }
-        return json_response(shape)
+        return json_response(json_form)
 
     def _xds(self) -> XdsSupport:
         plaintext, tls = self._xds_ports()
@@ -276,8 +276,8 @@ class AgentApi(Endpoints):
     @route("GET /v1/agent/version", "Read the agent's version", ANYBODY, answer=AgentVersion)
     async def _version(self, request: ApiRequest) -> ApiResponse:
         human = f"{CONSUL_API_VERSION}+mesh.{VERSION.replace('+', '.')}"  # clients parse it as a semantic version
-        shape: AgentVersion = {"SHA": "", "BuildDate": _BUILD_DATE, "HumanVersion": human, "FIPS": ""}
-        return json_response(shape)
+        json_form: AgentVersion = {"SHA": "", "BuildDate": _BUILD_DATE, "HumanVersion": human, "FIPS": ""}
+        return json_response(json_form)
 
     @route(
         "GET /v1/agent/host",
@@ -326,7 +326,7 @@ class AgentApi(Endpoints):
         gossip = self._pool(request)
         # Client agents are not in the WAN pool. As in Consul, they return an empty list.
         members = [] if gossip is None else gossip.members()
-        rows = [member_shape(member) for member in members if _is_seen(request.rights, member)]
+        rows = [member_json(member) for member in members if _is_seen(request.rights, member)]
         headers = filtered_header(request, is_filtered=len(rows) < len(members))
         return json_response(filtered(request, rows, "member"), headers=headers)
 

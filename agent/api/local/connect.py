@@ -8,7 +8,7 @@ import trio
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import ca_roots_shape, rfc3339
+from agent.api.common.shapes import ca_roots_json, rfc3339
 from agent.api.local.caller_cluster import origin_of
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.ca.declarations import Declaration, declaration_of
@@ -110,7 +110,7 @@ class AgentConnectApi(StateFamily):
     async def _roots(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         roots, result = await self._read(request, GetCaRoots())
-        return result.response(ca_roots_shape(roots))
+        return result.response(ca_roots_json(roots))
 
     @route(
         "GET /v1/agent/connect/ca/leaf/:service",
@@ -144,7 +144,7 @@ class AgentConnectApi(StateFamily):
                 leaf = await self._leaves.leaf(service, declaration=declaration)
         finally:
             unsubscribe()
-        return json_response(_leaf_shape(service, leaf), headers=index_header(leaf.issued.modify_index))
+        return json_response(_leaf_json(service, leaf), headers=index_header(leaf.issued.modify_index))
 
     def _declaration(self, request: ApiRequest, service: str) -> Declaration | None:
         """Return what the leaf is to state: the requested namespace, or else what this agent's instances declare.
@@ -238,9 +238,9 @@ def _caller_in(pem: str, identity: SpiffeId) -> ServiceRef:
     return svid.workload
 
 
-def _leaf_shape(service: str, leaf: Leaf) -> LeafCertificate:
+def _leaf_json(service: str, leaf: Leaf) -> LeafCertificate:
     issued = leaf.issued
-    shape: LeafCertificate = {
+    json_form: LeafCertificate = {
         "SerialNumber": issued.serial_number,
         "CertPEM": leaf.certificate_pem,
         "PrivateKeyPEM": leaf.private_key_pem,
@@ -253,7 +253,7 @@ def _leaf_shape(service: str, leaf: Leaf) -> LeafCertificate:
     }
     namespace, account = stated_in(issued)
     if namespace:
-        shape["CertNamespace"] = namespace
+        json_form["CertNamespace"] = namespace
     if account:
-        shape["CertServiceAccount"] = account
-    return shape
+        json_form["CertServiceAccount"] = account
+    return json_form

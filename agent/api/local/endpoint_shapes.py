@@ -33,7 +33,7 @@ class TargetReport(target_report.TargetReport, frozen=True):
     excluded: tuple[EndpointReport, ...] = ()
 
 
-def description_shape(worker: description.Description) -> Description:
+def description_json(worker: description.Description) -> Description:
     """Convert a proxy worker's configuration report for the API, adding each endpoint's circuit breaker state."""
     endpoints = tuple(
         EndpointDescription(**asdict(one), circuit_breaker=target_report.circuit_breaker_state(one.state))
@@ -42,7 +42,7 @@ def description_shape(worker: description.Description) -> Description:
     return replace(Description(**asdict(worker)), endpoints=endpoints)
 
 
-def report_shape(report: target_report.TargetReport) -> TargetReport:
+def report_json(report: target_report.TargetReport) -> TargetReport:
     """Convert a target report to its API form."""
     excluded = tuple(
         EndpointReport(**asdict(one), circuit_breaker=target_report.circuit_breaker_state(one.state))

@@ -125,9 +125,14 @@ class AgentProxyApi(Endpoints):
             and not any(worker.listeners or worker.certificates for worker in workers)
         ):
             return _not_served(service)
-        described = tuple(map(endpoint_shapes.description_shape, workers))
-        shape: HeldConfiguration = {"Service": service, "Workers": described, "Envoys": envoys, "Problems": problems}
-        return json_response(shape)
+        described = tuple(map(endpoint_shapes.description_json, workers))
+        json_form: HeldConfiguration = {
+            "Service": service,
+            "Workers": described,
+            "Envoys": envoys,
+            "Problems": problems,
+        }
+        return json_response(json_form)
 
     def _envoys(self) -> Iterator[EnvoyShape]:
         if self._external is None:

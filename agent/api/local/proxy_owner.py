@@ -49,5 +49,5 @@ class ProxyOwnerApi(Endpoints):
         if service is not None:
             with trio.move_on_after(MOVE_TIMEOUT_S):
                 await self._host.external.wait_for_owner(service.service_id)
-        shape: OwnerSet = {"Changed": is_changed}
-        return json_response(shape)
+        json_form: OwnerSet = {"Changed": is_changed}
+        return json_response(json_form)

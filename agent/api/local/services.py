@@ -16,13 +16,13 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filtered_map
 from agent.api.common.shapes import (
-    check_shape,
-    connect_shape,
-    locality_shape,
-    ports_shape,
-    proxy_shape,
-    tagged_addresses_shape,
-    weights_shape,
+    check_json,
+    connect_json,
+    locality_json,
+    ports_json,
+    proxy_json,
+    tagged_addresses_json,
+    weights_json,
 )
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.query_descriptions import FLAG
@@ -58,28 +58,28 @@ _UPDATE = ("Status", "Output")
 _REPLACE_CHECKS = "replace-existing-checks"
 
 
-def agent_service_shape(service: Service, datacenter: str) -> answers.AgentService:
+def agent_service_json(service: Service, datacenter: str) -> answers.AgentService:
     """Convert a local service to JSON, without `ContentHash`."""
-    shape: answers.AgentService = {
+    json_form: answers.AgentService = {
         "Kind": service.kind,
         "ID": service.service_id,
         "Service": service.service,
         "Tags": list(service.tags),
         "Meta": dict(sorted(service.meta.items())),
         "Port": service.port,
-        "Ports": ports_shape(service),
+        "Ports": ports_json(service),
         "Address": service.address,
         "SocketPath": service.socket_path,
-        "TaggedAddresses": tagged_addresses_shape(service.tagged_addresses),
-        "Weights": weights_shape(service),
+        "TaggedAddresses": tagged_addresses_json(service.tagged_addresses),
+        "Weights": weights_json(service),
         "EnableTagOverride": service.enable_tag_override,
-        "Locality": locality_shape(service.locality),
-        "Connect": connect_shape(service),
+        "Locality": locality_json(service.locality),
+        "Connect": connect_json(service),
         "Datacenter": datacenter,
     }
     if service.proxy is not None:
-        shape["Proxy"] = proxy_shape(service.proxy)
-    return omit_empty(shape, answers.AgentService)
+        json_form["Proxy"] = proxy_json(service.proxy)
+    return omit_empty(json_form, answers.AgentService)
 
 
 def content_hash(shape: answers.AgentService) -> str:
@@ -100,13 +100,14 @@ class ProxyDefaults(Protocol):
         ...
 
 
-def _health_responses(shape: object) -> tuple[ResponseSpec, ...]:
+def _health_responses(json_form: object) -> tuple[ResponseSpec, ...]:
     """Return the OpenAPI descriptions of the responses of the agent's service health endpoints.
 
-    Each status code (200, 404, 429 and 503) is listed twice: with a JSON body of the type `shape`, and with plain text.
+    Each status code (200, 404, 429 and 503) is listed twice: with a JSON body of the type `json_form`, and with plain
+    text.
     """
     when = {200: "Passing", 404: "Service not found", 429: "Warning", 503: "Critical, or in maintenance"}
-    return tuple(ResponseSpec(status, one, text) for status, text in when.items() for one in (shape, None))
+    return tuple(ResponseSpec(status, one, text) for status, text in when.items() for one in (json_form, None))
 
 
 class AgentServicesApi(Endpoints):
@@ -142,8 +143,8 @@ class AgentServicesApi(Endpoints):
 
     # -- reads
 
-    def _shape(self, service: Service) -> answers.AgentService:
-        return agent_service_shape(self._defaults.with_defaults(service), self._datacenter)
+    def _service_json(self, service: Service) -> answers.AgentService:
+        return agent_service_json(self._defaults.with_defaults(service), self._datacenter)
 
     @route(
         "GET /v1/agent/services",
@@ -156,15 +157,15 @@ class AgentServicesApi(Endpoints):
     async def _list_services(self, request: ApiRequest) -> ApiResponse:
         rights = request.rights
         services = {
-            one.service_id: self._shape(one)
+            one.service_id: self._service_json(one)
             for one in self._state.services()
             if rights.allows("service", "read", one.service)
         }
         # Filter expressions need every field, while the response omits empty ones.
-        complete = {key: {"Proxy": {}, "Connect": {}} | shape for key, shape in services.items()}
+        complete = {key: {"Proxy": {}, "Connect": {}} | json_form for key, json_form in services.items()}
         wanted = filtered_map(request, complete, "node-service")
         headers = filtered_header(request, is_filtered=len(services) < len(self._state.services()))
-        return json_response({key: shape for key, shape in services.items() if key in wanted}, headers=headers)
+        return json_response({key: json_form for key, json_form in services.items() if key in wanted}, headers=headers)
 
     @route(
         "GET /v1/agent/checks",
@@ -176,7 +177,7 @@ class AgentServicesApi(Endpoints):
     )
     async def _list_checks(self, request: ApiRequest) -> ApiResponse:
         checks = {
-            check.check_id: check_shape(replace(check, exposed_port=self._checks.exposed_port(check.check_id)))
+            check.check_id: check_json(replace(check, exposed_port=self._checks.exposed_port(check.check_id)))
             for check in self._state.checks()
             if _sees_check(request.rights, check)
         }
@@ -211,8 +212,8 @@ class AgentServicesApi(Endpoints):
                 if service is None:
                     raise NotFound(f"unknown service ID: {service_id}")
                 request.rights.require("service", "read", service.service)
-                shape = self._shape(service)
-                content = content_hash(shape)
+                json_form = self._service_json(service)
+                content = content_hash(json_form)
                 if not known or known != content or trio.current_time() >= until:
                     break
                 with trio.move_on_at(until):
@@ -220,8 +221,8 @@ class AgentServicesApi(Endpoints):
         finally:
             for unsubscribe in unsubscribes:
                 unsubscribe()
-        shape["ContentHash"] = content
-        return json_response(shape, headers=(("X-Consul-ContentHash", content),))
+        json_form["ContentHash"] = content
+        return json_response(json_form, headers=(("X-Consul-ContentHash", content),))
 
     # -- writes
 
@@ -379,8 +380,8 @@ class AgentServicesApi(Endpoints):
             nothing: answers.AgentServiceHealth = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
             return _verdict(request, 404, f"ServiceId {service_id} not found", nothing)
         request.rights.require("service", "read", service.service)
-        status, shape = self._health(service, request.rights)
-        return _verdict(request, _HEALTH_CODES[status], status, shape)
+        status, json_form = self._health(service, request.rights)
+        return _verdict(request, _HEALTH_CODES[status], status, json_form)
 
     @route(
         "GET /v1/agent/health/service/name/:name",
@@ -398,7 +399,7 @@ class AgentServicesApi(Endpoints):
         if not found:
             return _verdict(request, 404, f"ServiceName {name} Not Found", [])
         worst = max((status for status, _ in found), key=lambda status: _WORSE[status])
-        return _verdict(request, _HEALTH_CODES[worst], worst, [shape for _, shape in found])
+        return _verdict(request, _HEALTH_CODES[worst], worst, [json_form for _, json_form in found])
 
     def _health(self, service: Service, rights: Rights) -> tuple[AggregatedStatus, answers.AgentServiceHealth]:
         """Return the combined status of a service's checks and its node's checks, and the JSON body that reports it.
@@ -407,12 +408,12 @@ class AgentServicesApi(Endpoints):
         """
         checks = [*self._state.checks_of(service.service_id), *self._state.checks_of("")]
         status = aggregate(checks)
-        shape: answers.AgentServiceHealth = {
+        json_form: answers.AgentServiceHealth = {
             "AggregatedStatus": status,
-            "Service": self._shape(service),
-            "Checks": [check_shape(check) for check in checks if _sees_check(rights, check)],
+            "Service": self._service_json(service),
+            "Checks": [check_json(check) for check in checks if _sees_check(rights, check)],
         }
-        return status, shape
+        return status, json_form
 
 
 def _sees_check(rights: Rights, check: Check) -> bool:

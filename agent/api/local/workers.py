@@ -52,5 +52,5 @@ class AgentWorkersApi(Endpoints):
     )
     async def _replace(self, request: ApiRequest) -> ApiResponse:
         """Replace the workers and respond once the new ones are serving. The old ones may still be draining."""
-        shape: WorkersReplaced = {"Replaced": await self._workers.replace_workers()}
-        return json_response(shape)
+        json_form: WorkersReplaced = {"Replaced": await self._workers.replace_workers()}
+        return json_response(json_form)

@@ -57,7 +57,7 @@ class EgressApi(Endpoints):
         gathered = await self._gather(MetricsRequest(egress=True))
         rows = None if gathered.signals is None else gathered.signals.egress  # None: the leader is too old
         missing = gathered.missing if rows is not None else (*gathered.answered, *gathered.missing)
-        shape: ObservedEgress = {
+        json_form: ObservedEgress = {
             "Missing": list(visible_nodes(rights, missing)),
             "Hosts": [
                 {
@@ -74,4 +74,4 @@ class EgressApi(Endpoints):
                 if service in ("", fold(row.key.caller)) and rights.allows("service", "read", row.key.caller)
             ],
         }
-        return json_response(shape)
+        return json_response(json_form)

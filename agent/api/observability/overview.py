@@ -112,7 +112,7 @@ class OverviewApi(StateFamily):
         config, journal, status = await self._config(request), await self._journal(), await self._status()
         mode, is_closed = await self._security()
         now_s = self._runtime.unix_time_s()
-        shape = {
+        json_form = {
             "At": rfc3339(now_s),
             "Datacenter": self._datacenter,
             "Leader": status.leader,
@@ -127,7 +127,7 @@ class OverviewApi(StateFamily):
                 if one.kind != SIDECAR_KIND
             ],
         }
-        return ReadResult(result.meta, options).response(shape)
+        return ReadResult(result.meta, options).response(json_form)
 
     async def _config(self, request: ApiRequest) -> EffectiveConfig:
         """Return the configuration that decides protocols. It is compiled again only after a change."""

@@ -71,12 +71,12 @@ class ProxiesApi(Endpoints):
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         found = await self._call(request.token, ProxyStatusCall(only_unsynced=request.params.flag("unsynced")))
-        shape: ProxyList = {
+        json_form: ProxyList = {
             "Proxies": [_row(one.node, proxy) for one in found.nodes for proxy in one.proxies],
             "StaleAgents": [{"Node": node, "AgeSeconds": round(age, 1)} for node, age in found.stale_agents.items()],
             "UntrackedAgents": found.untracked_agents,
         }
-        return json_response(shape, headers=filtered_header(request, is_filtered=found.is_filtered))
+        return json_response(json_form, headers=filtered_header(request, is_filtered=found.is_filtered))
 
 
 def _row(node: str, proxy: ProxySync) -> ProxyRow:

@@ -182,7 +182,7 @@ class SignalsApi(Endpoints):
             and rights.allows("service", "read", one.service)
             and rights.allows("node", "read", one.node)
         ]
-        shape: Traffic = {
+        json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
             "WindowS": window_s,
             "Missing": _missing(gathered, request.rights),
@@ -201,7 +201,7 @@ class SignalsApi(Endpoints):
             "NotListening": not_listening,
             "Silent": not_listening,
         }
-        return json_response(shape)
+        return json_response(json_form)
 
     @route(
         "GET /v1/mesh/history",
@@ -216,7 +216,7 @@ class SignalsApi(Endpoints):
         may_count = _may_read(rights, service) if service else rights.allows_all("service", "read")
         gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
         changes = (await self._journal()).changes
-        shape: History = {
+        json_form: History = {
             "Missing": _missing(gathered, request.rights),
             "Minutes": [
                 {
@@ -240,7 +240,7 @@ class SignalsApi(Endpoints):
                 if concerns(one, service) and may_see(rights, one)
             ],
         }
-        return json_response(shape)
+        return json_response(json_form)
 
 
 def _signals(gathered: EdgesGathered) -> Signals:

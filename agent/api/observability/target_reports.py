@@ -5,7 +5,7 @@ from typing import Annotated
 from agent.acl.traffic import visible_nodes, visible_reports
 from agent.analysis.explanation import GatherTowards
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.local.endpoint_shapes import TargetReport, report_shape
+from agent.api.local.endpoint_shapes import TargetReport, report_json
 from agent.api.observability.traffic import GatheredFrom
 from agent.http.permission import by_agent
 from agent.http.request import ApiRequest, ApiResponse, json_response
@@ -33,9 +33,9 @@ class TargetReportsApi(Endpoints):
     async def _get(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         gathered = await self._gather(request.captures["service"])
-        shape: ReportedTargets = {
+        json_form: ReportedTargets = {
             "Answered": visible_nodes(request.rights, gathered.answered),
             "Missing": visible_nodes(request.rights, gathered.missing),
-            "Targets": tuple(map(report_shape, visible_reports(request.rights, gathered.reports))),
+            "Targets": tuple(map(report_json, visible_reports(request.rights, gathered.reports))),
         }
-        return json_response(shape)
+        return json_response(json_form)

@@ -142,7 +142,7 @@ class TrafficApi(StateFamily):
         listeners = visible_listeners(
             request.rights, await self._observed_here(_since_s(request)), node=self._node_name
         )
-        return json_response([_listener_shape(one) for one in listeners])
+        return json_response([_listener_json(one) for one in listeners])
 
     @route(
         "GET /v1/connect/edges",
@@ -153,12 +153,12 @@ class TrafficApi(StateFamily):
     )
     async def _all(self, request: ApiRequest) -> ApiResponse:
         gathered = await self._gather(request.token, _since_s(request))
-        shape: ObservedTraffic = {
-            "Services": [_listener_shape(one) for one in gathered.listeners],
+        json_form: ObservedTraffic = {
+            "Services": [_listener_json(one) for one in gathered.listeners],
             "Answered": gathered.answered,
             "Missing": gathered.missing,
         }
-        return json_response(shape)
+        return json_response(json_form)
 
     @route(
         "PUT /v1/connect/intentions/dry-run",
@@ -194,10 +194,10 @@ class TrafficApi(StateFamily):
                 enforce and (not destinations or not {fold(service), WILDCARD}.isdisjoint(map(fold, destinations)))
             ),
         )
-        shape: DryRun = {
+        json_form: DryRun = {
             "Since": since_s,
             "Destinations": destinations,
-            "Edges": [_judged_shape(one) for one in judged],
+            "Edges": [_dry_run_edge_json(one) for one in judged],
             "Observed": [
                 {"Service": one.service, "Seconds": round(one.observed_s, 1), "LeftOut": one.left_out}
                 for one in gathered.listeners
@@ -205,7 +205,7 @@ class TrafficApi(StateFamily):
             "Answered": gathered.answered,
             "Missing": gathered.missing,
         }
-        return json_response(shape)
+        return json_response(json_form)
 
 
 def _since_s(request: ApiRequest) -> float:
@@ -243,7 +243,7 @@ def _audited_rules(entry: ConfigEntry) -> list[Intention]:
     return [replace(rule, audit=is_audit(entry.meta, rule.source)) for rule in intentions_of(entry)]
 
 
-def _listener_shape(listener: ObservedListener) -> ObservedService:
+def _listener_json(listener: ObservedListener) -> ObservedService:
     return {
         "Service": listener.service,
         "Protocol": "http" if listener.http else "tcp",
@@ -264,7 +264,7 @@ def _listener_shape(listener: ObservedListener) -> ObservedService:
     }
 
 
-def _judged_shape(edge: JudgedEdge) -> DryRunEdge:
+def _dry_run_edge_json(edge: JudgedEdge) -> DryRunEdge:
     return {
         "Effect": _EFFECTS[edge.change],
         "Change": edge.change,

@@ -49,7 +49,7 @@ class KeyringApi(Endpoints):
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         call = KeyringCall("list-keys", b"", _relay_factor(request), here_only=request.params.flag("local-only"))
-        return json_response([_shape(report) for report in await self._run_operation(request, call)])
+        return json_response([_keyring_json(report) for report in await self._run_operation(request, call)])
 
     @route(
         "POST /v1/operator/keyring",
@@ -114,8 +114,8 @@ def _relay_factor(request: ApiRequest) -> int:
     return relay_factor
 
 
-def _shape(report: KeyringReport) -> Keyring:
-    shape: Keyring = {
+def _keyring_json(report: KeyringReport) -> Keyring:
+    json_form: Keyring = {
         "WAN": report.is_wan,
         "Datacenter": report.datacenter,
         "Segment": "",
@@ -124,7 +124,7 @@ def _shape(report: KeyringReport) -> Keyring:
         "PrimaryKeys": report.primary_keys,
         "NumNodes": report.members,
     }
-    return omit_empty(shape, Keyring)
+    return omit_empty(json_form, Keyring)
 
 
 def _problems(report: KeyringReport) -> list[str]:

@@ -204,8 +204,8 @@ class OperatorApi(StateFamily):
             }
             for server in report.servers
         ]
-        shape: RaftConfiguration = {"Servers": rows, "Index": 0}  # always 0, as in Consul
-        return json_response(shape)
+        json_form: RaftConfiguration = {"Servers": rows, "Index": 0}  # always 0, as in Consul
+        return json_response(json_form)
 
     @route(
         "DELETE /v1/operator/raft/peer",
@@ -246,7 +246,7 @@ class OperatorApi(StateFamily):
     )
     async def _get_configuration(self, request: ApiRequest) -> ApiResponse:
         config, result = await self._read(request, GetAutopilotConfig())
-        return result.response(_config_shape(config))
+        return result.response(_config_json(config))
 
     @route(
         "PUT /v1/operator/autopilot/configuration",
@@ -288,8 +288,8 @@ class OperatorApi(StateFamily):
             for server in report.servers
         ]
         healthy = _all_healthy(report)
-        shape: AutopilotHealth = {"Healthy": healthy, "FailureTolerance": report.failure_tolerance, "Servers": rows}
-        return json_response(shape, status=200 if healthy else 429)
+        json_form: AutopilotHealth = {"Healthy": healthy, "FailureTolerance": report.failure_tolerance, "Servers": rows}
+        return json_response(json_form, status=200 if healthy else 429)
 
     @route(
         "GET /v1/operator/autopilot/state",
@@ -299,17 +299,17 @@ class OperatorApi(StateFamily):
     )
     async def _state(self, request: ApiRequest) -> ApiResponse:
         report = await self._operate(request.token, ListServers())
-        shape: AutopilotState = {
+        json_form: AutopilotState = {
             "Healthy": _all_healthy(report),
             "FailureTolerance": report.failure_tolerance,
             "OptimisticFailureTolerance": report.failure_tolerance,
-            "Servers": {server.node_id: _state_shape(server) for server in report.servers},
+            "Servers": {server.node_id: _state_json(server) for server in report.servers},
             "Leader": next((server.node_id for server in report.servers if server.is_leader), ""),
             "Voters": [server.node_id for server in report.servers if server.is_voter],
         }
         if replicas := [server.node_id for server in report.servers if server.is_replica]:
-            shape["ReadReplicas"] = replicas
-        return json_response(shape)
+            json_form["ReadReplicas"] = replicas
+        return json_response(json_form)
 
     # -- usage
 
@@ -332,8 +332,8 @@ class OperatorApi(StateFamily):
             "ConnectServiceInstances": {kind: kinds[kind] for kind in _CONNECT_KINDS},
             "BillableServiceInstances": sum(not one.kind and one.service != "consul" for one in services),
         }
-        shape: Usage = {"Usage": {self._datacenter: usage}, **result.repeated()}
-        return result.response(shape)
+        json_form: Usage = {"Usage": {self._datacenter: usage}, **result.repeated()}
+        return result.response(json_form)
 
 
 def _all_healthy(report: ServersReport) -> bool:
@@ -353,7 +353,7 @@ def _condition(server: ServerReport) -> ServerCondition:
     return condition
 
 
-def _state_shape(server: ServerReport) -> ServerState:
+def _state_json(server: ServerReport) -> ServerState:
     return {
         "ID": server.node_id,
         "Name": server.name,
@@ -367,7 +367,7 @@ def _state_shape(server: ServerReport) -> ServerState:
     }
 
 
-def _config_shape(config: AutopilotConfig) -> AutopilotConfiguration:
+def _config_json(config: AutopilotConfig) -> AutopilotConfiguration:
     return {
         "CleanupDeadServers": config.cleanup_dead_servers,
         "LastContactThreshold": format_duration(config.last_contact_threshold_s),

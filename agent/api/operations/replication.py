@@ -109,7 +109,7 @@ class EntryReplicationApi(Endpoints):
         is_dry_run = request.params.flag("dry-run")
         if fields.boolean("Enabled"):
             call = ReplicationCall("preview" if is_dry_run else "enable", fields.boolean("DropIdentical"))
-            return json_response(_shape(await self._call(request.token, call)))
+            return json_response(_report_json(await self._call(request.token, call)))
         return await self._perform(request, "status" if is_dry_run else "disable")  # stopping changes no entry
 
     @route(
@@ -125,10 +125,10 @@ class EntryReplicationApi(Endpoints):
         return await self._perform(request, "preview-resume" if request.params.flag("dry-run") else "resume")
 
     async def _perform(self, request: ApiRequest, action: ReplicationAction) -> ApiResponse:
-        return json_response(_shape(await self._call(request.token, ReplicationCall(action))))
+        return json_response(_report_json(await self._call(request.token, ReplicationCall(action))))
 
 
-def _shape(report: ReplicationReport) -> EntryReplication:
+def _report_json(report: ReplicationReport) -> EntryReplication:
     return {
         "Datacenter": report.datacenter,
         "PrimaryDatacenter": report.primary,

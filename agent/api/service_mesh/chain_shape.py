@@ -94,7 +94,7 @@ class DiscoveryChainAnswer(TypedDict):
     Chain: Annotated[DiscoveryChain, "The compiled chain"]
 
 
-def chain_shape(
+def chain_json(
     graph: Graph, entries: Entries, *, trust_domain: str, overrides: Overrides, virtual_ip: VirtualIp | None
 ) -> DiscoveryChain:
     """Convert a compiled discovery chain to JSON. `virtual_ip` is the service's virtual IP assignment, or None."""
@@ -122,10 +122,10 @@ def chain_shape(
 
 
 def _node(node: Node | Resolver) -> ChainNode:
-    shape = _resolver(node) if isinstance(node, Resolver) else _branches(node)
+    json_form = _resolver(node) if isinstance(node, Resolver) else _branches(node)
     if node.load_balancer is not None:
-        shape["LoadBalancer"] = node.load_balancer
-    return shape
+        json_form["LoadBalancer"] = node.load_balancer
+    return json_form
 
 
 def _branches(node: Node) -> ChainNode:
@@ -157,7 +157,7 @@ def _resolver(node: Resolver) -> ChainNode:
 def _target(target: Target, trust_domain: str) -> ChainTarget:
     prefix = f"{target.subset}." if target.subset else ""
     name = "" if target.peer else f"{prefix}{target.service}.default.{target.datacenter}.internal.{trust_domain}"
-    shape: ChainTarget = {
+    json_form: ChainTarget = {
         "ID": target.id,
         "Service": target.service,
         "ServiceSubset": target.subset,
@@ -173,7 +173,7 @@ def _target(target: Target, trust_domain: str) -> ChainTarget:
         "SNI": target.external_sni or name,
         "Name": name,
     }
-    omit_empty(shape, ChainTarget)
+    omit_empty(json_form, ChainTarget)
     if target.prioritize_by_locality is not None:
-        shape["PrioritizeByLocality"] = target.prioritize_by_locality
-    return shape
+        json_form["PrioritizeByLocality"] = target.prioritize_by_locality
+    return json_form

@@ -10,9 +10,9 @@ from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filtered
-from agent.api.common.shapes import JsonObject, config_entry_shape
+from agent.api.common.shapes import JsonObject, config_entry_json
 from agent.api.common.warnings import WARNING, warning_headers
-from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses, shape_with_status
+from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses, json_with_status
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.config_entry import checked_config_entry, entry_schema
 from agent.http.permission import ANYBODY, Precheck, by_handler, by_servers, peek, readable
@@ -131,7 +131,7 @@ class ConfigApi(StateFamily):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         kind = _kind(request)
         if kind not in KINDS_WITH_STATUS:
-            return await self._list_of(request, ListConfigEntries(kind), config_entry_shape, "config-entry")
+            return await self._list_of(request, ListConfigEntries(kind), config_entry_json, "config-entry")
         entries, result = await self._read(request, ListConfigEntries(kind))
         return result.response(filtered(request, await self._with_status(entries, result), "config-entry"))
 
@@ -152,14 +152,14 @@ class ConfigApi(StateFamily):
         if entry is None:
             return result.not_found(f'Config entry not found for "{kind}" / "{name}"', Code.ENTRY_NOT_FOUND)
         if kind not in KINDS_WITH_STATUS:
-            return result.response(config_entry_shape(entry))
+            return result.response(config_entry_json(entry))
         return result.response((await self._with_status((entry,), result))[0])
 
     async def _with_status(self, entries: Sequence[ConfigEntry], result: ReadResult) -> list[JsonObject]:
         if not entries:  # so that a caller who may read none causes no work
             return []
         statuses = await self._statuses.read(self._agents_own, ReadOptions(consistency=result.options.consistency))
-        return [shape_with_status(entry, statuses) for entry in entries]
+        return [json_with_status(entry, statuses) for entry in entries]
 
     @route(
         "DELETE /v1/config/:kind",

@@ -6,7 +6,7 @@ from typing import Annotated, TypedDict
 from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import ca_roots_shape
+from agent.api.common.shapes import ca_roots_json
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import ANYBODY, Precheck, by_servers
 from agent.http.request import READ, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
@@ -60,7 +60,7 @@ class ConnectCaApi(StateFamily):
     )
     async def _get_configuration(self, request: ApiRequest) -> ApiResponse:
         config, result = await self._read(request, GetCaConfig())
-        shape: CaConfiguration = {
+        json_form: CaConfiguration = {
             "Provider": config.provider,
             "Config": config.settings,
             "State": None,
@@ -68,7 +68,7 @@ class ConnectCaApi(StateFamily):
             "CreateIndex": config.create_index,
             "ModifyIndex": config.modify_index,
         }
-        return result.response(shape)
+        return result.response(json_form)
 
     @route(
         "PUT /v1/connect/ca/configuration",
@@ -107,7 +107,7 @@ class ConnectCaApi(StateFamily):
         as_pem = request.params.flag("pem")
         roots, result = await self._read(request, GetCaRoots())
         if not as_pem:
-            return result.response(ca_roots_shape(roots))
+            return result.response(ca_roots_json(roots))
         pem = "".join(
             part if part.endswith("\n") else part + "\n"
             for root in roots.roots

@@ -10,7 +10,7 @@ from agent.analysis.located import LOOKED_AT_MAX, Located, homes_of
 from agent.analysis.routing import Routing, destination_services, routing
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.service_mesh.chain_shape import DiscoveryChainAnswer, chain_shape
+from agent.api.service_mesh.chain_shape import DiscoveryChainAnswer, chain_json
 from agent.http.permission import by_agent
 from agent.http.request import READ, ApiRequest, ApiResponse
 from agent.parsing.strict_json import Fields, MalformedJson
@@ -76,13 +76,13 @@ class DiscoveryChainApi(StateFamily):
         while True:
             if request.params.datacenter():  # have that datacenter authorize the token; later reads do not use it
                 await self._backend(request).read(GetConfigEntry("service-defaults", service), options)
-            shape, metas = await compile_service(service, options)
+            json_form, metas = await compile_service(service, options)
             result = ReadResult.of_all(metas.values(), options)
-            is_new = result.meta.index > blocking.min_index if first is None else shape != first
+            is_new = result.meta.index > blocking.min_index if first is None else json_form != first
             remaining_s = until - trio.current_time()
             if is_new or not blocking.min_index or remaining_s <= 0:
-                return result.response(shape)
-            first = shape
+                return result.response(json_form)
+            first = json_form
             # Each query waits from its own index, because a write may have come between two of the reads.
             waits = [partial(_wait, query, meta.index) for query, meta in metas.items()]
             await self._when_any_changed(request, (), *waits, options=replace(blocking, wait_s=remaining_s))
@@ -118,7 +118,7 @@ class DiscoveryChainApi(StateFamily):
             )
         except ConfigError as error:
             raise Refused(f"failed to compile discovery chain: {error}") from error
-        chain = chain_shape(
+        chain = chain_json(
             graph,
             entries,
             trust_domain=roots.value.trust_domain,

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Mapping
 from typing import Final
 
-from agent.api.common.shapes import JsonObject, config_entry_shape
+from agent.api.common.shapes import JsonObject, config_entry_json
 from agent.sidecars.chain_check import computed
 from agent.sidecars.scopes import ENTRIES_BY_KIND, merged
 from agent.state.backend import Backend
@@ -39,10 +39,10 @@ class EntryStatuses:
             return self._compiler.compile(self._configs.compile(stored)).statuses
 
 
-def shape_with_status(entry: ConfigEntry, statuses: Mapping[Source, Status]) -> JsonObject:
+def json_with_status(entry: ConfigEntry, statuses: Mapping[Source, Status]) -> JsonObject:
     """Convert an entry to JSON, with its conditions in Consul's form."""
     conditions = statuses.get(entry_source(entry), Status()).conditions
-    return config_entry_shape(entry) | {"Status": {"Conditions": [_condition(entry, one) for one in conditions]}}
+    return config_entry_json(entry) | {"Status": {"Conditions": [_condition(entry, one) for one in conditions]}}
 
 
 def _condition(entry: ConfigEntry, condition: Condition) -> JsonObject:

@@ -78,10 +78,12 @@ class GatewayStatusApi(StateFamily):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         state = await self._reader.read(self._backend(request), replace(request.read_options(), min_index=0))
         gateways = {gateway.source: gateway for gateway in state.compiled.gateways}
-        return json_response([_shape(one, status, gateways.get(one), state) for one, status in state.statuses.items()])
+        return json_response(
+            [_status_json(one, status, gateways.get(one), state) for one, status in state.statuses.items()]
+        )
 
 
-def _shape(source: Source, status: Status, gateway: Gateway | None, state: GatewayState) -> ResourceStatus:
+def _status_json(source: Source, status: Status, gateway: Gateway | None, state: GatewayState) -> ResourceStatus:
     causes = causes_in(status)
     return {
         "Kind": source.kind,

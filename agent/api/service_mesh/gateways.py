@@ -7,8 +7,8 @@ from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filtered
-from agent.api.common.shapes import JsonObject, intention_shape, service_health_shape
-from agent.api.discovery.summaries import ServiceOverview, overview_shape
+from agent.api.common.shapes import JsonObject, intention_json, service_health_json
+from agent.api.discovery.summaries import ServiceOverview, overview_json
 from agent.http.permission import by_agent, readable
 from agent.http.request import READ, ApiRequest, ApiResponse, json_response
 from agent.state.backend import Backend
@@ -93,9 +93,9 @@ class ExportedService(TypedDict):
     Consumers: Annotated[ExportConsumers, "The clusters that may use the service"]
 
 
-def _link_shape(link: GatewayLink) -> JsonObject:
+def _link_json(link: GatewayLink) -> JsonObject:
     """Convert a pair of a gateway and a service that it serves to a row of /v1/catalog/gateway-services."""
-    shape: JsonObject = {
+    json_form: JsonObject = {
         "Gateway": {"Name": link.gateway},
         "Service": {"Name": link.service},
         "GatewayKind": link.kind,
@@ -108,8 +108,8 @@ def _link_shape(link: GatewayLink) -> JsonObject:
         ("FromWildcard", link.from_wildcard),
     ):
         if value:
-            shape[name] = value
-    return shape | {"CreateIndex": link.create_index, "ModifyIndex": link.modify_index}
+            json_form[name] = value
+    return json_form | {"CreateIndex": link.create_index, "ModifyIndex": link.modify_index}
 
 
 def _plain_services(nodes: Iterable[NodeHealth]) -> list[str]:
@@ -165,7 +165,7 @@ class GatewaysApi(StateFamily):
     async def _services(self, request: ApiRequest) -> ApiResponse:
         gateway = request.capture("gateway", "Missing gateway name")
         links, _, result = await self._links(request)
-        return result.response([_link_shape(link) for link in links if link.gateway == gateway])
+        return result.response([_link_json(link) for link in links if link.gateway == gateway])
 
     @route(
         "GET /v1/health/ingress/:service",
@@ -186,7 +186,7 @@ class GatewaysApi(StateFamily):
             )
             read_result = await self._backend(request).read(query, ReadOptions(consistency=result.options.consistency))
             rows += [row for row in read_result.value if row.service.kind == INGRESS]
-        return result.response(filtered(request, [service_health_shape(row) for row in rows], "service-health"))
+        return result.response(filtered(request, [service_health_json(row) for row in rows], "service-health"))
 
     @route(
         "GET /v1/exported-services",
@@ -242,8 +242,8 @@ class GatewaysApi(StateFamily):
                 label = "ingress" if link.kind == INGRESS else link.kind
                 hosts = link.hosts or (f"{link.service}.{label}.{self._datacenter}.{self._domain}",)
                 addresses.setdefault(link.service, []).extend(f"{host.rstrip('.')}:{link.port}" for host in hosts)
-        shapes = [overview_shape(one, addresses=addresses.get(name, ())) for name, one in sorted(known.items())]
-        return result.response(shapes)
+        json_forms = [overview_json(one, addresses=addresses.get(name, ())) for name, one in sorted(known.items())]
+        return result.response(json_forms)
 
     @route(
         "GET /v1/internal/ui/gateway-intentions/:gateway",
@@ -257,5 +257,5 @@ class GatewaysApi(StateFamily):
         links, _, result = await self._links(request)
         linked = {link.service for link in links if link.gateway == gateway}
         rules = await self._backend(request).read(ListIntentions(), ReadOptions(consistency=result.options.consistency))
-        rows = [intention_shape(rule) for rule in rules.value if rule.destination in (linked | {WILDCARD}) and linked]
+        rows = [intention_json(rule) for rule in rules.value if rule.destination in (linked | {WILDCARD}) and linked]
         return json_response(filtered(request, rows, "intention"), headers=result.headers)

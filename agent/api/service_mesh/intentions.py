@@ -10,7 +10,7 @@ from agent.analysis.checks.policies import PolicyChecks
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import intention_shape
+from agent.api.common.shapes import intention_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.definitions.config_entry import canonical_permissions
 from agent.http.messages import TextHeaders
@@ -74,7 +74,7 @@ class IntentionsApi(StateFamily):
         answer=list[answers.Intention],
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
-        return await self._list_of(request, ListIntentions(), intention_shape, "intention")
+        return await self._list_of(request, ListIntentions(), intention_json, "intention")
 
     @route(
         "GET /v1/connect/intentions/exact",
@@ -89,7 +89,7 @@ class IntentionsApi(StateFamily):
         intention, result = await self._read(request, GetIntention(source, destination))
         if intention is None:
             return result.not_found(_NOT_FOUND)
-        return result.response(intention_shape(intention))
+        return result.response(intention_json(intention))
 
     @route(
         "PUT /v1/connect/intentions/exact",
@@ -182,7 +182,7 @@ class IntentionsApi(StateFamily):
         }
         options = await self._when_any_changed(request, tuple(queries.values()))
         results = {name: await self._backend(request).read(query, options) for name, query in queries.items()}
-        value = {name: [intention_shape(rule) for rule in result.value] for name, result in results.items()}
+        value = {name: [intention_json(rule) for rule in result.value] for name, result in results.items()}
         return ReadResult.of_all((result.meta for result in results.values()), options).response(value)
 
     # The deprecated endpoints
@@ -220,7 +220,7 @@ class IntentionsApi(StateFamily):
     async def _get_by_id(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListIntentions())
         intention = _with_id(rows, request.captures["id"])
-        return result.not_found(_NOT_FOUND) if intention is None else result.response(intention_shape(intention))
+        return result.not_found(_NOT_FOUND) if intention is None else result.response(intention_json(intention))
 
     @route(
         "PUT /v1/connect/intentions/:id",

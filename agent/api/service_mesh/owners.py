@@ -92,7 +92,7 @@ class OwnersApi(StateFamily):
         owner = request.capture("owner", "Missing owner")
         options = await self._when_any_changed(request, _QUERIES)
         results = [await self._backend(request).read(query, options) for query in _QUERIES]
-        found = [_shape(entry) for result in results for entry in result.value if owner_of(entry) == owner]
+        found = [_entry_json(entry) for result in results for entry in result.value if owner_of(entry) == owner]
         return ReadResult.of_all((result.meta for result in results), options).response(found)
 
     @route(
@@ -200,6 +200,6 @@ def _result(result: Result, message: str = "", notes: Sequence[str] = ()) -> Own
     return {"Result": result, "Message": message, "Notes": list(notes)}
 
 
-def _shape(entry: ConfigEntry) -> OwnedEntry:
+def _entry_json(entry: ConfigEntry) -> OwnedEntry:
     notes = document_of(entry).notes if entry.kind == RESOURCE else ()
     return {"Kind": entry.kind, "Name": entry.name, "Meta": entry.meta, "Notes": list(notes)}

@@ -173,7 +173,7 @@ class PeeringApi(StateFamily):
         times: dict[str, StreamTimes] = {}
         with trio.move_on_after(TIMES_WAIT_S), contextlib.suppress(NoLeader, NotLeader, OutcomeUnknown, Unreachable):
             times = await self._servers.on_behalf(request.token).ask(StreamTimesCall())
-        return [_shape(report, times.get(report.peering.name, StreamTimes())) for report in reports], result
+        return [_peering_json(report, times.get(report.peering.name, StreamTimes())) for report in reports], result
 
 
 def _fields(request: ApiRequest, names: tuple[str, ...], doing: str, *needed: str) -> Fields:
@@ -190,7 +190,7 @@ def _time(unix_s: float | None) -> answers.Time | None:
     return None if unix_s is None else rfc3339(unix_s)
 
 
-def _shape(report: PeeringReport, times: StreamTimes) -> PeeringRow:
+def _peering_json(report: PeeringReport, times: StreamTimes) -> PeeringRow:
     peering = report.peering
     row: PeeringRow = {
         "ID": peering.peering_id,

@@ -223,7 +223,9 @@ class ResourcesApi(StateFamily):
             for accepted in (one for one, change in changes if change in ("created", "changed")):
                 log_notices(accepted.name, list(filter(is_about_no_effect, accepted.notes)))
         result: AppliedResources = {
-            "Resources": [_shape(accepted, change, notes, subsets, elsewhere, effects) for accepted, change in changes],
+            "Resources": [
+                _applied_json(accepted, change, notes, subsets, elsewhere, effects) for accepted, change in changes
+            ],
             "LeftOut": [str(fault) for fault in reading.faults],
             "Skipped": [str(note) for note in reading.skipped],
         }
@@ -293,7 +295,8 @@ class ResourcesApi(StateFamily):
             return json_response(value=False)
         result: AppliedResources = {
             "Resources": [
-                _shape(accepted, "deleted" if accepted.entry in there else "missing") for accepted in reading.accepted
+                _applied_json(accepted, "deleted" if accepted.entry in there else "missing")
+                for accepted in reading.accepted
             ],
             "LeftOut": [],
             "Skipped": [str(note) for note in reading.skipped],
@@ -665,7 +668,7 @@ def _format_errors(faults: Sequence[str]) -> str:
     return "\n".join((*faults[:FAULTS_MAX], *([f"and {more} more"] if more > 0 else [])))
 
 
-def _shape(accepted: Accepted, change: Change, *further: Mapping[str, tuple[str, ...]]) -> AppliedResource:
+def _applied_json(accepted: Accepted, change: Change, *further: Mapping[str, tuple[str, ...]]) -> AppliedResource:
     """Build the item of the API response that reports one applied or deleted resource.
 
     Each extra argument is a mapping from resource names to notes. This resource's notes are added to the item.
@@ -686,7 +689,7 @@ def _by_subject(findings: Iterable[Finding]) -> dict[str, tuple[str, ...]]:
 
 
 def _stored(entry: ConfigEntry, document: Document, effects: Iterable[str]) -> StoredResource:
-    shape: StoredResource = {
+    json_form: StoredResource = {
         "Kind": document.kind,
         "Namespace": document.namespace,
         "Name": document.name,
@@ -696,7 +699,7 @@ def _stored(entry: ConfigEntry, document: Document, effects: Iterable[str]) -> S
         "ModifyIndex": entry.modify_index,
     }
     if owner := owner_of(entry):
-        shape["Owner"] = owner
+        json_form["Owner"] = owner
     if entry.is_replicated:
-        shape["Replicated"] = True
-    return shape
+        json_form["Replicated"] = True
+    return json_form

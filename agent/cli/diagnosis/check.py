@@ -150,8 +150,8 @@ def _of_cluster(api: Api) -> Iterator[Finding]:
 
 
 def _of_subscriptions(queries: Queries) -> Iterator[Finding]:
-    shape, look = connection.Metrics, connection.of_subscriptions
-    return queries.evaluate("agent", "/v1/agent/metrics", shape, look)
+    response_type, look = connection.Metrics, connection.of_subscriptions
+    return queries.evaluate("agent", "/v1/agent/metrics", response_type, look)
 
 
 def _of_agent(queries: Queries) -> Iterator[Finding]:
@@ -172,8 +172,8 @@ def _of_agent(queries: Queries) -> Iterator[Finding]:
 def _of_servers(queries: Queries) -> Iterator[Finding]:
     look = partial(servers.of_backups, now=datetime.now(UTC))
     yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[servers.ServerBackups, ...], look)
-    shape = tuple[servers.AgentOverload, ...]
-    yield from queries.evaluate("cluster", "/v1/operator/overload", shape, servers.of_overload)
+    response_type = tuple[servers.AgentOverload, ...]
+    yield from queries.evaluate("cluster", "/v1/operator/overload", response_type, servers.of_overload)
 
 
 def _of_updates(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
@@ -192,9 +192,9 @@ def _of_remote_clusters(queries: Queries) -> Iterator[Finding]:
 
 def _of_replication(queries: Queries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
     """Check replication. Only a known secondary reports a failed query, because older servers reject it."""
-    shape, look = replication.EntryReplication, replication.of_entry_replication
+    response_type, look = replication.EntryReplication, replication.of_entry_replication
     is_secondary = any(PRIMARY_TAG in one.tags for one in members)
-    found = queries.evaluate("cluster", "/v1/operator/replication", shape, look)
+    found = queries.evaluate("cluster", "/v1/operator/replication", response_type, look)
     return (one for one in found if is_secondary or one.level != "unknown")
 
 
@@ -226,11 +226,13 @@ def _of_access(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
 
 
 def _of_auth_methods(queries: Queries) -> Iterator[Finding]:
-    shape = settings.AuthMethod
+    response_type = settings.AuthMethod
 
     def look(methods: tuple[settings.AuthMethod, ...]) -> Iterator[Finding]:
         for method in methods:
-            yield from queries.evaluate("access", f"/v1/acl/auth-method/{method.name}", shape, settings.of_auth_method)
+            yield from queries.evaluate(
+                "access", f"/v1/acl/auth-method/{method.name}", response_type, settings.of_auth_method
+            )
 
     return queries.evaluate("access", "/v1/acl/auth-methods", tuple[settings.AuthMethod, ...], look)
 
@@ -259,8 +261,8 @@ def _of_services(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]
 def _of_catalog(queries: Queries, own: cluster.Own) -> Iterator[Finding]:
     if local := queries.cached("/v1/agent/services", dict):
         path = f"/v1/catalog/node/{segment(own.debug_config.get('NodeName', ''))}"
-        shape: Any = cluster.CatalogNode | None
-        yield from queries.evaluate("services", path, shape, partial(cluster.of_catalog, local=local))
+        response_type: Any = cluster.CatalogNode | None
+        yield from queries.evaluate("services", path, response_type, partial(cluster.of_catalog, local=local))
 
 
 def _of_https(own: cluster.Own, now: datetime) -> Iterator[Finding]:

@@ -174,7 +174,7 @@ def _print_json(report: "Report", unsupported: list[str], *, dry_run: bool, fail
     import msgspec
 
     compared = report.compared
-    shape = {
+    json_form = {
         "DryRun": dry_run,
         "Counts": {kind: dict(counts) for kind, counts in report.written.counts.items() if counts},
         "Details": list(report.written.groups.values()),
@@ -184,4 +184,4 @@ def _print_json(report: "Report", unsupported: list[str], *, dry_run: bool, fail
         "Comparison": compared and {"Equal": compared.total("unchanged"), "Different": _differences(report)},
         "Error": failure,
     }
-    click.echo(msgspec.json.format(msgspec.json.encode(shape)).decode())
+    click.echo(msgspec.json.format(msgspec.json.encode(json_form)).decode())

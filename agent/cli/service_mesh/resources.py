@@ -179,7 +179,7 @@ def _changed_lines(api: Api, reading: Reading) -> Iterator[tuple[str, list[Json]
         stored |= {f"{kind} {entry['Name']}".lower(): _comparable(entry) for entry in _entries(api, kind)}
     for accepted in reading.accepted:
         entry = accepted.entry
-        wanted = str(entry.body["source"]) if entry.kind == RESOURCE else _comparable(_shape(entry))
+        wanted = str(entry.body["source"]) if entry.kind == RESOURCE else _comparable(_entry_json(entry))
         lines = difflib.unified_diff(
             stored.get(accepted.name.lower(), "").splitlines(), wanted.splitlines(),
             f"{accepted.name} (current)", f"{accepted.name} (proposed)", lineterm="",
@@ -539,10 +539,10 @@ def _entry_row(entry: dict[str, Json]) -> dict[str, Json]:
     return {"Kind": entry["Kind"], "Name": entry["Name"], "Source": _yaml(entry), **owner}
 
 
-def _shape(entry: ConfigEntry) -> dict[str, Json]:
-    from agent.api.common.shapes import config_entry_shape
+def _entry_json(entry: ConfigEntry) -> dict[str, Json]:
+    from agent.api.common.shapes import config_entry_json
 
-    return cast(dict[str, Json], config_entry_shape(entry))
+    return cast(dict[str, Json], config_entry_json(entry))
 
 
 def _yaml(entry: Mapping[str, Json]) -> str:

@@ -3,14 +3,14 @@
 from mesh.errors import InvalidField
 from mesh.filters.checks import TOKEN
 from mesh.filters.ext_authz import PATH_PREFIX, ExtAuthzProvider
-from mesh.resources.schema import Fields, Leaf, Many, Noted, Shape
+from mesh.resources.schema import Fields, Leaf, Many, Noted, Schema
 from mesh.traffic.fields import Table
 
 _NAMES = Many(Leaf("text"), whole=True)
 _ONLY_GRPC = "it requires `protocol: GRPC`"
 
 
-def filter_schema(backend: Shape) -> Fields:
+def filter_schema(backend: Schema) -> Fields:
     """Return the schema of the filter, given that of a backend reference."""
     return Fields(
         {

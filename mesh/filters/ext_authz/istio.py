@@ -17,7 +17,7 @@ from mesh.filters.ext_authz import (
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import compile_edits
 from mesh.resources.names import is_external_host, service_of
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Remark, Shape, Unsupported, judge
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Remark, Schema, Unsupported, judge
 from mesh.traffic.fields import Table
 
 _HTTP, _GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
@@ -31,7 +31,7 @@ _HEADER_LISTS: Final = (
     "headersToDownstreamOnDeny",
 )
 _TEXT: Final = Leaf("text")
-_COMMON: Final[dict[str, Shape]] = {
+_COMMON: Final[dict[str, Schema]] = {
     "service": _TEXT,
     "port": Leaf("port"),
     "timeout": Leaf("duration"),
@@ -48,7 +48,7 @@ _COMMON: Final[dict[str, Shape]] = {
     ),
     "clearRouteCache": Unsupported("routes always see the provider's changes; remove this field", harmless=(True,)),
 }
-_OF_HTTP: Final[dict[str, Shape]] = {
+_OF_HTTP: Final[dict[str, Schema]] = {
     "pathPrefix": _TEXT,
     "includeAdditionalHeadersInCheck": ByName(_TEXT),
     "includeHeadersInCheck": Unsupported("this field is deprecated; use `includeRequestHeadersInCheck`"),

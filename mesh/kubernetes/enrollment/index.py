@@ -48,7 +48,7 @@ class WorkloadIndex:
         self._pods = _Groups[tuple[str, ...], Key]()  # by the groups of `_groups_of`
         self._selectors = _Groups[tuple[str, tuple[tuple[str, str], ...]], Key]()  # Services by namespace and selector
         # By namespace, the label names of each selector with its number of Services. Most Services use the same few.
-        self._shapes: dict[str, dict[tuple[str, ...], int]] = {}
+        self._selector_keys: dict[str, dict[tuple[str, ...], int]] = {}
 
     def on_node(self, node: str) -> list[Placement]:
         """Return the placements of a node's pods, in the order of their names."""
@@ -57,8 +57,12 @@ class WorkloadIndex:
     def place(self, pod: Pod, namespace: Object | None = None) -> Placement:
         """Return the placement of any pod without storing it. `namespace` replaces the stored one."""
         name, labels = pod.metadata.namespace, pod.metadata.labels
-        shapes = (shape for shape in self._shapes.get(name, ()) if all(label in labels for label in shape))
-        selectors = (tuple((label, labels[label]) for label in shape) for shape in shapes)
+        key_sets = (
+            selector_keys
+            for selector_keys in self._selector_keys.get(name, ())
+            if all(label in labels for label in selector_keys)
+        )
+        selectors = (tuple((label, labels[label]) for label in selector_keys) for selector_keys in key_sets)
         return place(
             pod,
             namespace or self._namespaces.get(name) or Object(metadata=Metadata(name=name)),
@@ -101,12 +105,15 @@ class WorkloadIndex:
 
     def _count(self, key: Key, selector: tuple[tuple[str, str], ...], count: int) -> None:
         (self._selectors.add if count > 0 else self._selectors.remove)((key.namespace, selector), key)
-        shapes, shape = self._shapes.setdefault(key.namespace, {}), tuple(label for label, _ in selector)
-        shapes[shape] = shapes.get(shape, 0) + count
-        if not shapes[shape]:
-            del shapes[shape]
-        if not shapes:
-            del self._shapes[key.namespace]
+        key_sets, selector_keys = (
+            self._selector_keys.setdefault(key.namespace, {}),
+            tuple(label for label, _ in selector),
+        )
+        key_sets[selector_keys] = key_sets.get(selector_keys, 0) + count
+        if not key_sets[selector_keys]:
+            del key_sets[selector_keys]
+        if not key_sets:
+            del self._selector_keys[key.namespace]
 
     def _place_again(self, keys: Iterable[Key]) -> list[Change]:
         changes = []

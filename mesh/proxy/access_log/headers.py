@@ -203,8 +203,8 @@ def _trace(position: int, multi: bytes) -> Reader:
     """Return a reader for an ID in the forwarded trace headers, which identify this hop if it is part of the trace."""
 
     def read(exchange: LoggedExchange, ended_at: float, offset_s: float, named: Named) -> bytes | None:
-        for header, shape in ((b"traceparent", _TRACEPARENT), (b"b3", _B3_SINGLE)):
-            match = shape.match(named.get(header, b""))
+        for header, pattern in ((b"traceparent", _TRACEPARENT), (b"b3", _B3_SINGLE)):
+            match = pattern.match(named.get(header, b""))
             if match is not None:
                 return match[position]
         return named.get(multi)

@@ -6,7 +6,7 @@ Every field is essential: a listener or a grant that has lost a part could admit
 from typing import Final
 
 from mesh.resources.gateway_api.parents import GATEWAY, GROUP
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
 
 TEXT, PORT = Leaf("text"), Leaf("port")
 NAMESPACE: Final = "Namespace"
@@ -16,11 +16,11 @@ CLUSTER_SCOPED: Final = (NAMESPACE, GATEWAY_CLASS, "ClusterIssuer")  # stored in
 TERMINATE_MODE: Final = "gateway.istio.io/tls-terminate-mode"
 
 
-def _object(*required: str, **fields: Shape) -> Fields:
+def _object(*required: str, **fields: Schema) -> Fields:
     return Fields(fields, required=required, essential=("*",))
 
 
-def _list(item: Shape) -> Many:
+def _list(item: Schema) -> Many:
     return Many(item, whole=True)
 
 

@@ -2,7 +2,7 @@
 
 from mesh.filters.ext_authz.gateway_api import filter_schema
 from mesh.resources.gateway_api.parents import GATEWAY, LISTENER_SET
-from mesh.resources.schema import Fields, Leaf, Many, Noted, Shape, Unsupported
+from mesh.resources.schema import Fields, Leaf, Many, Noted, Schema, Unsupported
 
 TEXT, REGEX, DURATION, PORT, FLAG = (Leaf(kind) for kind in ("text", "regex", "duration", "port", "flag"))
 _WEIGHT = Leaf("integer", most=1_000_000)
@@ -27,7 +27,7 @@ _NEW_PATH = Fields(
 )
 
 
-def _compared(value: Leaf) -> Shape:
+def _compared(value: Leaf) -> Schema:
     """Return the schema of a list of header or query parameter matches."""
     types = Leaf("text", choices=("Exact", "RegularExpression"))
     fields = {"type": types, "name": TEXT, "value": value}
@@ -70,8 +70,8 @@ FILTER_TYPES = {
 }
 _NO_EXTENSIONS = "extension filters are not supported; remove this filter"
 _RULE_ONLY = "a backend can only have header modifiers; move this filter to the `filters` of an HTTPRoute rule"
-_HEADER_FILTERS: dict[str, Shape] = {"requestHeaderModifier": _EDITS, "responseHeaderModifier": _EDITS}
-_BACKEND_FILTERS: dict[str, Shape] = {
+_HEADER_FILTERS: dict[str, Schema] = {"requestHeaderModifier": _EDITS, "responseHeaderModifier": _EDITS}
+_BACKEND_FILTERS: dict[str, Schema] = {
     **_HEADER_FILTERS,
     "requestMirror": Unsupported(_RULE_ONLY),
     "requestRedirect": Unsupported(_RULE_ONLY),
@@ -82,10 +82,10 @@ _BACKEND_FILTERS: dict[str, Shape] = {
 }
 
 
-def _filters(shapes: dict[str, Shape]) -> Many:
-    types = Leaf("text", choices=tuple(FILTER_TYPES[name] for name in shapes))
+def _filters(schemas: dict[str, Schema]) -> Many:
+    types = Leaf("text", choices=tuple(FILTER_TYPES[name] for name in schemas))
     given = Noted(types, _MATCHING_TYPE, told=False)
-    one = Fields({"type": given, **shapes}, required=("type",), one_of=tuple(shapes), essential=("*",))
+    one = Fields({"type": given, **schemas}, required=("type",), one_of=tuple(schemas), essential=("*",))
     return Many(one, whole=True)  # the Gateway API forbids skipping a filter
 
 
@@ -210,7 +210,7 @@ GRPC_ROUTE = Fields(
     essential=("parentRefs", "hostnames"),
 )
 
-_CONNECTION_ROUTE: dict[str, Shape] = {
+_CONNECTION_ROUTE: dict[str, Schema] = {
     "parentRefs": HTTP_ROUTE.fields["parentRefs"],
     "rules": Many(
         Fields(

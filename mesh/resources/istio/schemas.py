@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from mesh.filters.ext_authz.istio import PROVIDER_REFERENCE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
 
 TEXT, FLAG, DURATION, REGEX, PORT = (Leaf(kind) for kind in ("text", "flag", "duration", "regex", "port"))
 WHOLE, PERCENT = Leaf("integer"), Leaf("number", most=100.0)
@@ -169,7 +169,7 @@ _HTTP_ROUTE = Fields(
         "mirrorPercent",
     ),
 )
-_CONNECTION_MATCH: Mapping[str, Shape] = {
+_CONNECTION_MATCH: Mapping[str, Schema] = {
     "port": PORT,
     "sourceLabels": LABELS,
     "sourceNamespace": TEXT,
@@ -311,7 +311,7 @@ _TLS = Fields(
     },
     essential=("*",),
 )
-_PORT_POLICY: Mapping[str, Shape] = {
+_PORT_POLICY: Mapping[str, Schema] = {
     "loadBalancer": _LOAD_BALANCER,
     "connectionPool": _CONNECTION_POOL,
     "outlierDetection": _OUTLIER_DETECTION,
@@ -320,7 +320,7 @@ _PORT_POLICY: Mapping[str, Shape] = {
 
 
 def _traffic_policy(*, of_subset: bool) -> Fields:
-    fields: Mapping[str, Shape] = {
+    fields: Mapping[str, Schema] = {
         **_PORT_POLICY,
         "retryBudget": Fields(
             {
@@ -344,7 +344,7 @@ def _traffic_policy(*, of_subset: bool) -> Fields:
             "the PROXY protocol is not supported; read the caller's identity from `x-forwarded-client-cert`"
         ),
     }
-    return Fields({name: shape for name, shape in fields.items() if not (of_subset and name == "tunnel")})
+    return Fields({name: schema for name, schema in fields.items() if not (of_subset and name == "tunnel")})
 
 
 DESTINATION_RULE = Fields(
@@ -376,7 +376,7 @@ PEER_AUTHENTICATION = Fields(
 )
 
 # The fields that select a policy's workloads.
-WHERE: Mapping[str, Shape] = {
+WHERE: Mapping[str, Schema] = {
     "selector": Fields({"matchLabels": LABELS}, essential=("*",)),
     **TARGET_FIELDS,
 }

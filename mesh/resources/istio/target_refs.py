@@ -6,7 +6,7 @@ from typing import Final
 from mesh.errors import InvalidField
 from mesh.names import fold
 from mesh.resources.gateway_api.parents import CORE_GROUPS, GATEWAY, GROUP, deployed_name
-from mesh.resources.schema import Fields, Leaf, Many, Shape, Unsupported
+from mesh.resources.schema import Fields, Leaf, Many, Schema, Unsupported
 from mesh.traffic.fields import Table
 
 _SUPPORTED = "the target must be a Service or a Gateway"
@@ -19,7 +19,7 @@ _TARGET = Fields(
     required=("name",),
     essential=("*",),
 )
-TARGET_FIELDS: Final[Mapping[str, Shape]] = {"targetRefs": Many(_TARGET), "targetRef": _TARGET}
+TARGET_FIELDS: Final[Mapping[str, Schema]] = {"targetRefs": Many(_TARGET), "targetRef": _TARGET}
 
 
 def target_services(spec: Table) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from agent.definitions.config_entry import checked_config_entry
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, shape_of
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, schema_of
 from agent.parsing.notices import collected
 from agent.parsing.strict_json import MalformedJson
 from mesh.effective.upstream import upstream_config
@@ -330,7 +330,7 @@ def is_among(name, patterns):
 @pytest.mark.parametrize("kind", KIND_CLASSES)
 def test_each_field_changes_a_configuration_or_causes_a_notice(kind):
     wrong = {}
-    for keys, leaf in fields(shape_of(KIND_CLASSES[kind])):
+    for keys, leaf in fields(schema_of(KIND_CLASSES[kind])):
         name = f"{kind} {dotted(keys)}"
         if not is_among(name, (*NO_SETTINGS, *ELSEWHERE)):
             found = effect(kind, keys, leaf)
@@ -340,7 +340,7 @@ def test_each_field_changes_a_configuration_or_causes_a_notice(kind):
 
 
 def test_the_exceptions_name_existing_fields_and_tests():
-    names = [f"{kind} {dotted(keys)}" for kind, one in KIND_CLASSES.items() for keys, _ in fields(shape_of(one))]
+    names = [f"{kind} {dotted(keys)}" for kind, one in KIND_CLASSES.items() for keys, _ in fields(schema_of(one))]
     for pattern in (*REJECTED, *NO_SETTINGS, *ELSEWHERE):
         matching = [name for name in names if re.fullmatch(pattern, name)]
         assert matching, pattern

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.api.common.shapes import proxy_shape
+from agent.api.common.shapes import proxy_json
 from agent.definitions import service_definition
 from agent.definitions.proxy import proxy_definition
 from agent.parsing.strict_json import MalformedJson
@@ -40,7 +40,7 @@ def test_the_default_port_is_served_however_many_ports_precede_it():
 
 def test_the_api_returns_a_proxy_that_can_be_registered_again():
     proxy = sidecar(Upstreams=[{"destination_name": "db", "destination_port": "admin", "local_bind_port": 1}])
-    shape = proxy_shape(proxy)
+    shape = proxy_json(proxy)
     assert (shape["LocalServicePorts"], shape["Upstreams"][0]["DestinationPort"]) == (PORTS, "admin")
     assert proxy_definition(shape) == proxy
 
@@ -63,7 +63,7 @@ def test_service_ports_can_share_a_target_port():
     ports = [{"Name": "a", "Port": 8080, "ServicePort": 80}, {"Name": "b", "Port": 8080, "ServicePort": 81}]
     proxy = sidecar([ports[0], ports[1] | {"Default": True}])
     assert [(one.name, one.dialed, one.default) for one in served_ports(proxy)] == [("b", 81, True), ("a", 80, False)]
-    assert [one["ServicePort"] for one in proxy_shape(proxy)["LocalServicePorts"]] == [80, 81]
+    assert [one["ServicePort"] for one in proxy_json(proxy)["LocalServicePorts"]] == [80, 81]
     with pytest.raises(InvalidRequest, match="given twice"):
         sidecar([ports[0], {"Name": "b", "Port": 80}])
 

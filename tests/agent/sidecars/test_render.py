@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from agent.definitions.config_entry import SUBSET_FIELDS, checked_config_entry
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, shape_of
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, schema_of
 from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains
 from agent.sidecars.render_cache import unserved
@@ -443,7 +443,7 @@ async def test_a_config_entry_is_either_rejected_or_served(kind):
     await backend.apply(ConfigEntrySet(http, cas_index=0))
     name = {"mesh": "mesh", "proxy-defaults": "global"}.get(kind, "api")
     accepted = []
-    for body in probes(shape_of(KIND_CLASSES[kind])):
+    for body in probes(schema_of(KIND_CLASSES[kind])):
         try:
             entry = checked_config_entry({"Kind": kind, "Name": name, **body})
             await check_chains(backend, (kind, name), entry, datacenter="dc1")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from mesh.errors import ConfigError
 from mesh.resources.kinds import KINDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema
 from tests.support.sidecars.manifest_mesh import ManifestMesh
 
 _KINDS = {kind.name: kind for kind in KINDS}
@@ -41,7 +41,7 @@ def manifest(kind: str, spec: object, name: str = "api", **metadata: object) -> 
     }
 
 
-def supported_fields(shape: Shape, path: tuple[str, ...] = ()) -> set[str]:
+def supported_fields(shape: Schema, path: tuple[str, ...] = ()) -> set[str]:
     """Return the paths of all fields that the schema accepts and stores."""
     match shape:
         case Leaf():

@@ -3,7 +3,7 @@
 import random
 
 from mesh.resources.gateway_api.schemas import FILTER_TYPES
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Shape, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
 
 _KEYS = '{"keys":[{"kid":"%s","kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
 # Two values of fields that are more than any text, and what a field means nothing without.
@@ -59,7 +59,7 @@ def value(leaf: Leaf, name: str, number: int) -> object:
             return int(max(leaf.least, 2)) + number
 
 
-def minimal(shape: Shape, way: tuple[str, ...], number: int, name: str = "") -> object:
+def minimal(shape: Schema, way: tuple[str, ...], number: int, name: str = "") -> object:
     """The smallest value that has the field at the end of the way, and what belongs to it."""
     match shape:
         case Noted(shape=inner):
@@ -94,7 +94,7 @@ def _consistent(made: dict[str, object]) -> dict[str, object]:
     return {**made, "type": said[0]} if said and "type" in made else made
 
 
-def ways(shape: Shape, way: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...], Shape]]:
+def ways(shape: Schema, way: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...], Schema]]:
     """The way to each field, lists and names left out."""
     match shape:
         case Fields(fields=fields):
@@ -104,7 +104,7 @@ def ways(shape: Shape, way: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...],
     return [(way, shape)]
 
 
-def any_document(shape: Shape, rng: random.Random, name: str = "") -> object:
+def any_document(shape: Schema, rng: random.Random, name: str = "") -> object:
     """Anything that fits the shape, refused fields too."""
     match shape:
         case Noted(shape=inner):
