@@ -11,7 +11,7 @@ from agent.http.request import ApiRequest, ApiResponse, Route
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpLimits, HttpSettings
 from agent.rpc.calls import Principal
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.system.runtime import Runtime
 from agent.telemetry.metrics import MergedMetrics
 from agent.telemetry.openmetrics import Example
@@ -22,7 +22,7 @@ LIMITS: Final = HttpLimits(connections_per_client=8, connections_max=64, header_
 def metrics_server(
     config: AgentConfig,
     runtime: Runtime,
-    judge: Judge,
+    judge: AuthorizerLookup,
     metrics: MergedMetrics,
     examples: Callable[[], Mapping[str, Example]],
 ) -> HttpServer:

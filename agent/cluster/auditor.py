@@ -59,7 +59,7 @@ class Auditor:
                 if isinstance(finding, Checksum):
                     await self._report(finding)
                 else:
-                    self._judge(finding)
+                    self._handle_divergence(finding)
             if not self._audit.findings:
                 await self._watches.wait((AUDIT,), until=trio.current_time() + LOOK_S)
 
@@ -75,7 +75,7 @@ class Auditor:
         except MeshError as error:
             _LOG.debug("reporting the checksum up to entry %d: %s", checksum.last_index, error)
 
-    def _judge(self, found: Divergence) -> None:
+    def _handle_divergence(self, found: Divergence) -> None:
         self._divergences += 1
         where = (
             f"this server and {found.server_id} had different results applying the log up to entry {found.last_index}"

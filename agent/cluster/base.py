@@ -33,7 +33,7 @@ from agent.rpc import RpcPool
 from agent.rpc.port_tls import Peer, PortTls
 from agent.state.backend import Backend
 from agent.state.coordinates import CoordinateSender
-from agent.state.guard import Guard, Judge
+from agent.state.guard import AuthorizerLookup, Guard
 from agent.state.open_requests import OpenRequests
 from agent.state.overload import OverloadProtection
 from agent.system.cluster_time import ClusterRuntime, ClusterTime
@@ -60,7 +60,7 @@ class Cluster:
     gossip: GossipDriver
     wan: WanPool | None = None
     acl: Resolver
-    judge: Judge
+    judge: AuthorizerLookup
     open_requests: OpenRequests
     guard: Guard
 
@@ -110,13 +110,13 @@ class Cluster:
         metrics.gauge("mesh.clock.offset_seconds", lambda: self.time.ahead_s)
         metrics.gauge("mesh.gossip.refused", lambda: float(sum(self.gossip.counters.values())))
 
-    def _judge_by(self, resolver: Resolver, store: Store) -> None:
+    def _set_up_acls(self, resolver: Resolver, store: Store) -> None:
         """Create the components that enforce ACLs, using `resolver` to look up tokens.
 
         `store` is the agent's copy of the replicated state, which is empty on client agents.
         """
         self.acl = WithRecovery(resolver, self.tokens, self._config.node_name)
-        self.judge = Judge(self.acl, Usage(), default_token=lambda: self.tokens.default)
+        self.judge = AuthorizerLookup(self.acl, Usage(), default_token=lambda: self.tokens.default)
         self.guard = Guard(store, self.judge, key_lists=self._config.acl.enable_key_list_policy)
         self.open_requests = OpenRequests(self.judge)
         self.tokens.changes.add(self.open_requests.acls_changed)

@@ -75,7 +75,7 @@ class ClientCluster(Cluster):
             data_dir=config.data_dir,
             down_policy=config.acl.down_policy,
         )
-        self._judge_by(self._resolver, Store())
+        self._set_up_acls(self._resolver, Store())
         self._resolver.changes.add(self.open_requests.acls_changed)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

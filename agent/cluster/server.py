@@ -186,7 +186,7 @@ class ServerCluster(Cluster):
         )
         self._writes = LocalWrites(self.raft, self.leadership, self._formats, self.store, metrics)
         self._tokens = self._make_tokens()
-        self._judge_by(self._tokens.resolver, self.store)
+        self._set_up_acls(self._tokens.resolver, self.store)
         registry.register((ACL_RIGHTS,), self.open_requests.acls_changed)
         self.backend = self._make_backend()
         self.subscriptions = self._make_subscriptions(raft)

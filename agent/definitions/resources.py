@@ -44,7 +44,7 @@ from mesh.resources.kinds import MESH_SETTINGS, Kind, kind_of
 from mesh.resources.kubernetes import skip_reason
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.resources.review import review
-from mesh.resources.schema import Keys, judge, path_of
+from mesh.resources.schema import Keys, path_of, validate_schema
 from mesh.resources.secret_manifests import has_tls_material, only_tls_material, with_tls_material
 from mesh.resources.translate import translate
 from mesh.resources.validity import LEFT_OUT
@@ -385,21 +385,21 @@ class _Reader:
         except InvalidRequest as error:
             self._reject_at(piece, at, subject, str(error))
             return
-        judged = judge(kind.spec, spec)
-        for fault in judged.faults:
+        validated = validate_schema(kind.spec, spec)
+        for fault in validated.faults:
             self._reject_at(piece, (*at, *fault.keys), subject, fault.text)
-        if judged.value is None:
+        if validated.value is None:
             return
-        notes = tuple(f"{path_of((*at, *note.keys))}: {note.text}" for note in judged.notes)
-        left_out = tuple(f"{path_of((*at, *fault.keys))}{LEFT_OUT}{fault.text}" for fault in judged.faults)
+        notes = tuple(f"{path_of((*at, *note.keys))}: {note.text}" for note in validated.notes)
+        left_out = tuple(f"{path_of((*at, *fault.keys))}{LEFT_OUT}{fault.text}" for fault in validated.faults)
         document = msgspec.structs.replace(
-            document, spec=_plain(judged.value), notes=(*document.notes, *notes, *left_out)
+            document, spec=_plain(validated.value), notes=(*document.notes, *notes, *left_out)
         )
         try:
             self._added += added_destinations(document)
             services = tuple(fold(one.name) for one in translate(document).services)
         except ConfigError as error:
-            line, column = _place(piece.source, _keys_in(error.path, judged.value, at))
+            line, column = _place(piece.source, _keys_in(error.path, validated.value, at))
             self._reject(piece, line, column, subject, str(error), error.path)
             return
         require_few_added(self._added)  # raises, which aborts all documents

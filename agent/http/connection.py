@@ -88,7 +88,7 @@ class HttpConnection:
         self._phase: Phase = "idle"
         self._is_first = True
         self._head: RequestHead | None = None  # of the current request
-        self._judged: Admitted | ApiResponse
+        self._admission: Admitted | ApiResponse
         self._promised: tuple[RequestHead, Route, ApiRequest, Promise, float] | None = None
         self._is_reply_ready = False  # true once the promised result is ready
         self._has_missed = False  # true if data may have arrived without a pending epoll event
@@ -278,21 +278,21 @@ class HttpConnection:
         if head is not self._head:
             self._is_first = False
             self._head = head
-            self._judged = admit(head, self._router, self._settings, self._sender)
+            self._admission = admit(head, self._router, self._settings, self._sender)
             if self._settings.is_emergency:
                 self._codec.must_close = True
-        judged = self._judged
-        if isinstance(judged, Admitted):
-            body_max = judged.route.body_bytes_max
-            is_large = judged.route.make_body_file is not None
+        admission = self._admission
+        if isinstance(admission, Admitted):
+            body_max = admission.route.body_bytes_max
+            is_large = admission.route.make_body_file is not None
         else:
             body_max = 0 if head.expects_continue else DISCARD_BYTES_MAX
             is_large = False
         body = None if is_large else self._take_body(body_max)
         if body is None:
             self._wait_for("body", self._limits.body_s)
-            return self._handle_after_body(head, judged, body_max)
-        return self._run_handler(head, judged, body)
+            return self._handle_after_body(head, admission, body_max)
+        return self._run_handler(head, admission, body)
 
     def _take_body(self, bytes_max: int) -> bytes | None:
         """Return the request body if it has already arrived in one piece and is no larger than `bytes_max`.
@@ -311,13 +311,13 @@ class HttpConnection:
                 return body
         return None
 
-    async def _handle_after_body(self, head: RequestHead, judged: Admitted | ApiResponse, body_max: int) -> None:
+    async def _handle_after_body(self, head: RequestHead, admission: Admitted | ApiResponse, body_max: int) -> None:
         """Wait for the rest of the request body, then handle the request. A body larger than `body_max` gets a 413.
 
-        `judged` is the outcome of checking the request headers: the routed request, or a response that is already
+        `admission` is the outcome of checking the request headers: the routed request, or a response that is already
         decided.
         """
-        make_file = judged.route.make_body_file if isinstance(judged, Admitted) else None
+        make_file = admission.route.make_body_file if isinstance(admission, Admitted) else None
         if make_file is None:
             body: bytes | IO[bytes] | Rejected | None = await self._read_body(head, body_max)
         else:
@@ -327,11 +327,11 @@ class HttpConnection:
         else:
             if body is None:
                 self._codec.must_close = self._unread = True
-                if isinstance(judged, Admitted):
+                if isinstance(admission, Admitted):
                     size = f"({head.content_length} bytes)" if head.content_length is not None else ""
                     text = f"Request body{size} too large, max size: {body_max} bytes."
-                    judged = text_response(text, status=413)
-            rest = self._run_handler(head, judged, body or b"")
+                    admission = text_response(text, status=413)
+            rest = self._run_handler(head, admission, body or b"")
         if rest is not None:
             await rest
 

@@ -258,13 +258,13 @@ class PortTls:
             or peer.name in self.vouched
         )
         if verified is not None and must_be:
-            judge = partial(self._judge_server, peer, datacenter)
+            judge = partial(self._verify_server, peer, datacenter)
             return verified._replace(judge=judge, is_verified=True, is_shown=self._is_shown)
         if peer is not None and peer.speaks_tls:
             return self._unverified._replace(judge=partial(_require_pin, peer))
         return None if self.speaks_plain() or not is_own else self._unverified
 
-    def _judge_server(self, peer: Peer | None, datacenter: str, der: bytes) -> None:
+    def _verify_server(self, peer: Peer | None, datacenter: str, der: bytes) -> None:
         if self.given.roots and not self.given.verify_role and is_signed_by(load_certificate(der), self.given.roots):
             return  # as in Consul, any certificate from the operator's CA is accepted
         identity = read_agent(der)

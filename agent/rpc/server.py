@@ -217,7 +217,7 @@ class RpcServer:
             if room is Room.RAFT and purpose is not Purpose.RAFT:
                 self._log_rejected(peer, limit)
                 return
-            caller, reason = self._judge(certificate, purpose)
+            caller, reason = self._authenticate(certificate, purpose)
             if reason:
                 self.counters["connections_refused"] += 1
                 self._repeats.warning("distrusted", "refused a connection from %s: %s", peer, reason)
@@ -227,7 +227,7 @@ class RpcServer:
         if handshake.cancelled_caught:
             await OPENING_AND_CLOSING.enter()  # connections that arrived together also time out together
             raise ProtocolError(f"the handshake did not finish within {self._handshake_s:g} s")
-        if self._judge(certificate, purpose)[1]:
+        if self._authenticate(certificate, purpose)[1]:
             return  # trust changed while the preface was sent
         with trio.CancelScope() as scope:
             opened = self._open[scope] = _Opened(peer, caller, certificate, None, purpose)
@@ -259,7 +259,7 @@ class RpcServer:
         await secure.do_handshake(pace.wait)
         return secure, secure.client_certificate()
 
-    def _judge(self, certificate: PeerCertificate | None, purpose: Purpose) -> tuple[Caller, str]:
+    def _authenticate(self, certificate: PeerCertificate | None, purpose: Purpose) -> tuple[Caller, str]:
         """Authenticate a peer. Return its identity and the reason to reject it, which is "" if it is allowed."""
         if self._tls is None:
             return UNKNOWN, ""
@@ -277,7 +277,7 @@ class RpcServer:
         """
         required_before, self._requires_mtls = self._requires_mtls, self._tls is not None and self._tls.is_closed
         for scope, (peer, caller, certificate, calls, purpose) in list(self._open.items()):
-            _, reason = self._judge(certificate, purpose)
+            _, reason = self._authenticate(certificate, purpose)
             if certificate is None and self._requires_mtls and not required_before:
                 if calls is not None:
                     calls.is_draining = True

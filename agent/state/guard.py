@@ -12,7 +12,7 @@ from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.acl import answers, commands, selectors, sliced_answers
 from mesh.acl.admission import admitted
-from mesh.acl.agents import agent_rights, unjudged_agent_rights
+from mesh.acl.agents import agent_rights, unenforced_agent_authorizer
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.usage import UNKNOWN, Recording, Usage
 from mesh.errors import UnknownToken
@@ -44,7 +44,7 @@ _KEPT_BY_STATE = (GetCatalogSummary, ListServiceHealth, ListServiceNodes, ListSe
 OPEN = frozenset({ElsewhereCall, GetAclMode, GetCaRoots, PlacesCall, StatusCall})
 
 
-class Judge:
+class AuthorizerLookup:
     """A lookup of the ACL permissions of a caller, which is either a token holder or an agent.
 
     If the cluster's ACL mode is `warn`, the returned permissions record each check instead of enforcing it.
@@ -62,7 +62,7 @@ class Judge:
         if mode == "off" or speaker == OWN:
             return ALL_RIGHTS
         if speaker.token is None:
-            return (unjudged_agent_rights if mode == "warn" else agent_rights)(speaker.agent)
+            return (unenforced_agent_authorizer if mode == "warn" else agent_rights)(speaker.agent)
         found = self._resolver.known(speaker.token)
         return self.usage.recording(found) if found is not None and mode == "warn" else found
 
@@ -90,7 +90,7 @@ _UNKNOWN: Final = Rights((), accessor=UNKNOWN)
 class Guard:
     """ACL enforcement for the replicated state: it authorizes reads and writes, and filters query results."""
 
-    def __init__(self, store: Store, judge: Judge, *, key_lists: bool = False) -> None:
+    def __init__(self, store: Store, judge: AuthorizerLookup, *, key_lists: bool = False) -> None:
         """Create the guard.
 
         If `key_lists` is true (acl.enable_key_list_policy), listing KV keys requires the `list` permission.
@@ -98,7 +98,7 @@ class Guard:
         self._key_lists = key_lists
         self._store = store
         self.default_token = judge.default_token
-        self._judge = judge
+        self._lookup = judge
         self._seen: dict[tuple[int, int], tuple[object, Rights, object]] = {}
         self._shared: SharedWork[tuple[Any, bool]] = SharedWork()
 
@@ -126,7 +126,7 @@ class Guard:
         Requests that need no permissions, such as reading the CA roots or the leader's address, are allowed even with
         an unknown token.
         """
-        rights = self._judge.known(speaker)
+        rights = self._lookup.known(speaker)
         return ALL_RIGHTS if rights is None and type(asked) in OPEN else rights
 
     async def rights(self, speaker: Principal, asked: object) -> Rights:
@@ -135,7 +135,7 @@ class Guard:
         Raises UnknownToken if the token does not exist, and an RPC error if the lookup fails.
         """
         rights = self.known(speaker, asked)
-        return await self._judge.rights(speaker) if rights is None else rights
+        return await self._lookup.rights(speaker) if rights is None else rights
 
     def refusal(self, rights: Rights, command: Command) -> CommandResult | None:
         """Check a write command against the caller's permissions, and return None if it is allowed.

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 import trio
 
 from agent.rpc.calls import Principal
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.system.turn import Turn
 from mesh.acl.rights import Rights
 from mesh.errors import MeshError, UnknownToken
@@ -74,8 +74,8 @@ class OpenRequests:
     After each ACL change, it notifies the requests whose permissions have changed.
     """
 
-    def __init__(self, judge: Judge) -> None:
-        self._judge = judge
+    def __init__(self, judge: AuthorizerLookup) -> None:
+        self._lookup = judge
         self._groups: dict[Token, _Group] = {}
         self._changes = 0
         self._check_due = trio.Event()
@@ -110,11 +110,11 @@ class OpenRequests:
             group.update(grant)
 
     def _secret(self, token: Token) -> str:
-        return self._judge.default_token() if token is None else token
+        return self._lookup.default_token() if token is None else token
 
     def _known(self, token: Token) -> Grant | None:
         secret = self._secret(token)
-        rights = self._judge.known(Principal(secret))
+        rights = self._lookup.known(Principal(secret))
         return None if rights is None else Grant(secret, rights)
 
     async def grant(self, token: Token) -> Grant:
@@ -123,7 +123,7 @@ class OpenRequests:
             return known
         secret, changes = self._secret(token), self._changes
         try:
-            return Grant(secret, await self._judge.rights(Principal(secret)))
+            return Grant(secret, await self._lookup.rights(Principal(secret)))
         except UnknownToken:
             return Grant(secret, None)
         except MeshError as error:

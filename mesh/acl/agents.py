@@ -80,7 +80,7 @@ class AgentRights(Rights):
         return self.node in (ANY_NODE, fold(node))
 
 
-class UnjudgedAgentRights(AgentRights):
+class UnenforcedAgentAuthorizer(AgentRights):
     """The permissions of an agent without a token while ACLs are in `warn` mode (recorded, but not enforced).
 
     The agent may do everything except acl:write, because a token created now would remain valid in `deny` mode.
@@ -98,7 +98,7 @@ class UnjudgedAgentRights(AgentRights):
 
 _AGENTS_CACHED: Final = 16_384  # a leader authorizes all agents in turn, so a smaller cache would never hit
 agent_rights = lru_cache(maxsize=_AGENTS_CACHED)(AgentRights)
-unjudged_agent_rights = lru_cache(maxsize=_AGENTS_CACHED)(UnjudgedAgentRights)
+unenforced_agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(UnenforcedAgentAuthorizer)
 
 
 def speaks_for(rights: Rights, node: str) -> bool:

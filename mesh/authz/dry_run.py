@@ -25,7 +25,7 @@ Change = Literal["cut", "may-cut", "opened", "may-open", "audited", "none"]
 _ORDER: tuple[Change, ...] = ("cut", "may-cut", "opened", "may-open", "audited", "none")
 
 
-class JudgedEdge(msgspec.Struct, frozen=True):
+class EvaluatedEdge(msgspec.Struct, frozen=True):
     """The dry-run outcome for the observed calls with one caller, destination, method and path.
 
     `allowed` and `denied` are the observed numbers of calls. `now` and `proposed` are the outcomes under the current
@@ -56,7 +56,7 @@ def replaced(
     return [rule for rule in current if fold(rule.destination) not in named] + list(proposed)
 
 
-def judge(
+def evaluate(
     listeners: Iterable[ObservedListener],
     current: Sequence[Intention],
     proposed: Sequence[Intention],
@@ -64,20 +64,20 @@ def judge(
     default_allow: bool,
     audited: Callable[[str], bool] = lambda _: False,
     enforced: Callable[[str], bool] = lambda _: False,
-) -> tuple[JudgedEdge, ...]:
+) -> tuple[EvaluatedEdge, ...]:
     """Evaluate the traffic that the listeners observed under both the current and the proposed intentions.
 
     Return one outcome per caller, service, method and path. Calls that would become denied come first, and outcomes of
     the same kind are sorted by descending number of calls. `audited(service)` must return whether the whole service is
     in audit mode. `enforced(service)` must return whether the proposal ends audit mode for that service.
     """
-    judged: list[JudgedEdge] = []
+    evaluated: list[EvaluatedEdge] = []
     for listener in listeners:
         audit = audited(listener.service)
         before = _Side(listener, current, default_allow=default_allow, audit=audit)
         after = _Side(listener, proposed, default_allow=default_allow, audit=audit, enforce=enforced(listener.service))
-        judged.extend(_judge(edge, listener.service, before, after) for edge in listener.edges)
-    judged.sort(
+        evaluated.extend(_evaluate_edge(edge, listener.service, before, after) for edge in listener.edges)
+    evaluated.sort(
         key=lambda one: (
             _ORDER.index(one.change),
             -one.allowed - one.denied,
@@ -87,7 +87,7 @@ def judge(
             one.path,
         )
     )
-    return tuple(judged)
+    return tuple(evaluated)
 
 
 class _Side:
@@ -134,10 +134,10 @@ class _Side:
         ]
 
 
-def _judge(edge: Edge, service: str, before: _Side, after: _Side) -> JudgedEdge:
+def _evaluate_edge(edge: Edge, service: str, before: _Side, after: _Side) -> EvaluatedEdge:
     future = after.verdicts(edge)
     now, then = _outcome(before.verdicts(edge)), _outcome(future)
-    return JudgedEdge(
+    return EvaluatedEdge(
         source=edge.source,
         destination=service,
         method=edge.method,

@@ -557,6 +557,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "with_rules": "mesh.proxyconfig.render:with_rules",
     },
     "agent.state.backends.asking": {"AskingBackend": "agent.state.backends.asking:RpcBackend"},
+    "agent.state.guard": {"Judge": "agent.state.guard:AuthorizerLookup"},
     "agent.watches": {
         "ResultT": "mesh.model.steps:ResultT",
         "WAKE_BATCH": "agent.state.watches:WAKE_BATCH",
@@ -566,7 +567,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.watches.views": {"News": "agent.watches.views:Update"},
     "agent.workers.supervisor": {"REPLACED_IDLE_S": "agent.workers.drainer:REPLACED_IDLE_S"},
+    "mesh.acl.agents": {
+        "UnjudgedAgentRights": "mesh.acl.agents:UnenforcedAgentAuthorizer",
+        "unjudged_agent_rights": "mesh.acl.agents:unenforced_agent_authorizer",
+    },
     "mesh.acl.commands": {"refused_operations": "mesh.acl.commands:denied_operations"},
+    "mesh.authz.dry_run": {"JudgedEdge": "mesh.authz.dry_run:EvaluatedEdge", "judge": "mesh.authz.dry_run:evaluate"},
     "mesh.compat.json_fields": {
         "INTEGER_MAX": "mesh.traffic.fields:INTEGER_MAX",
         "camel_cased": "mesh.effective.upstream:camel_cased",
@@ -690,7 +696,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.resources.overlay": {"Overlay": "mesh.compat.overlay:Overlay"},
     "mesh.resources.rollout": {"Answers": "mesh.resources.rollout:ResponseCounts"},
     "mesh.resources.scattered": {"scattered_entries": "mesh.compat.overlay:scattered_entries"},
-    "mesh.resources.schema": {"Refused": "mesh.resources.schema:Unsupported", "Shape": "mesh.resources.schema:Schema"},
+    "mesh.resources.schema": {
+        "Judged": "mesh.resources.schema:ValidationResult",
+        "Refused": "mesh.resources.schema:Unsupported",
+        "Shape": "mesh.resources.schema:Schema",
+        "judge": "mesh.resources.schema:validate_schema",
+    },
     "mesh.resources.token_providers": {"asks_for_users": "mesh.resources.token_providers:tests_jwt_claims"},
     "mesh.resources.translate": {
         "Meaning": "mesh.compat.overlay:Meaning",

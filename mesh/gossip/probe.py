@@ -150,7 +150,7 @@ class Prober:
 
     def _round(self, now: float) -> None:
         if self._probe is not None:
-            self._judge(self._probe, now)
+            self._conclude_probe(self._probe, now)
         interval_s = self._awareness.scaled(self._config.probe_interval_s)
         self._timers.schedule(now + interval_s, self._round)
         if self._membership.leaving or self._accusations.call_for_a_pause(now):
@@ -209,7 +209,7 @@ class Prober:
             self._probe.timer = None  # its action refers to the probe
         self._probe = None
 
-    def _judge(self, probe: _Probe, now: float) -> None:
+    def _conclude_probe(self, probe: _Probe, now: float) -> None:
         """Conclude a probe that got no ack over UDP: suspect the target unless it responded over TCP."""
         self._end_probe()
         record = probe.record

@@ -221,7 +221,7 @@ def _read_line(text: bytes, *, of_request: bool) -> _Line | None:
         return None
     if name in NOT_KEPT:
         return _Line(_PLAIN, (name, value))
-    line = _judge(name, value, of_request=of_request)
+    line = _classify_line(name, value, of_request=of_request)
     if line is not None and len(text) <= LINE_BYTES_MAX:
         known = _of_requests if of_request else _of_responses
         if len(known) >= LINES_KEPT_MAX:
@@ -242,7 +242,7 @@ def _read_name(spelling: bytes) -> bytes:
     return name
 
 
-def _judge(name: bytes, value: bytes, *, of_request: bool) -> _Line | None:
+def _classify_line(name: bytes, value: bytes, *, of_request: bool) -> _Line | None:
     pair = (name, value)
     if name == b"connection":
         lowered = value.lower()

@@ -134,12 +134,12 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
                 self._parser = httptools.HttpRequestParser(self)
             match = _REQUEST_LINE.match(data, position)
             if match is None:
-                self._judge_line(data[position : position + LINE_BYTES_MAX + 1])
+                self._validate_line(data[position : position + LINE_BYTES_MAX + 1])
             else:
                 self._http_minor = data[match.end() - 3] - 0x30
         else:
             if self._line:
-                self._judge_line(data[: LINE_BYTES_MAX + 1])
+                self._validate_line(data[: LINE_BYTES_MAX + 1])
             found = (self._tail + data).find(HEAD_END)
         if found < 0:
             return self._receive_partial_head(data, position)
@@ -191,7 +191,7 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
             raise InvalidMessage(400, "the request must begin with a method, after at most two empty lines")
         return position
 
-    def _judge_line(self, data: bytes) -> None:
+    def _validate_line(self, data: bytes) -> None:
         """Validate a request line that arrives in several reads or did not match the expected syntax.
 
         `data` is the next part of the line. Raise InvalidMessage, which carries the error status, if the line is

@@ -187,7 +187,7 @@ class Callers:
             return self._nobody
         known = self._known.entries.get(found) or self._refused.entries.get(found)
         if known is None or now_s > known.until_s:
-            known = self._judge(found, now_s)
+            known = self._verify(found, now_s)
             is_good = known.refusal is None and not known.problem
             (self._refused if is_good else self._known).forget(found)
             (self._known if is_good else self._refused).put(found, known)
@@ -211,7 +211,7 @@ class Callers:
                     found.append((self._queries[key], b"", unquote_to_bytes(text) if b"%" in text else text))
         return tuple(found)
 
-    def _judge(self, found: tuple[_Found, ...], now_s: float) -> Identified:
+    def _verify(self, found: tuple[_Found, ...], now_s: float) -> Identified:
         if len(found) > TOKENS_MAX:
             too_many = InvalidJwt(f"the request has more than {TOKENS_MAX} JWTs")
             return Identified(self._jwt_headers, refusal=too_many, found=found, until_s=now_s + REJECTED_CACHE_S)

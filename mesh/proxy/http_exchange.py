@@ -970,7 +970,7 @@ class RetryAttempts:
 
         `complete` is false if only the head has arrived. `kind` is the failure that the response represents, if any.
         """
-        again = self._judge(kind, wanted=True, hedged=self._hedged, others=len(self._hedges))
+        again = self._hedge_verdict(kind, wanted=True, hedged=self._hedged, others=len(self._hedges))
         if again == "answer":
             self.cancel()
             return False
@@ -980,7 +980,7 @@ class RetryAttempts:
     def after_failure(self, kind: FailureKind) -> bool:
         """Handle a failure of the exchange's own attempt. Return False if it must be reported to the caller."""
         wanted = self._exchange.plan.retry.after_failure(kind)
-        again = self._judge(kind, wanted=wanted, hedged=self._hedged, others=len(self._hedges))
+        again = self._hedge_verdict(kind, wanted=wanted, hedged=self._hedged, others=len(self._hedges))
         if again == "answer" and not self._hedges:
             return False
         self._leave_own(again, None, reusable=False)
@@ -1017,10 +1017,10 @@ class RetryAttempts:
         """Handle the response head of a hedged attempt, which either wins or is dropped in favor of another."""
         exchange = self._exchange
         status = trailers if exchange.plan.retry.asks_grpc and not body and ends_with_status(head) else ()
-        judged = head.with_headers(head.headers + status) if status else head
-        wanted = exchange.plan.retry.after_response(judged)
+        with_status = head.with_headers(head.headers + status) if status else head
+        wanted = exchange.plan.retry.after_response(with_status)
         others = len(self._hedges) - 1 + exchange.trying
-        again = self._judge(wanted=wanted, hedged=hedged_try.hedged, others=others)
+        again = self._hedge_verdict(wanted=wanted, hedged=hedged_try.hedged, others=others)
         if again == "answer":
             channel = hedged_try.channel
             assert channel is not None
@@ -1035,14 +1035,14 @@ class RetryAttempts:
             exchange.plan.target.trailed(hedged_try, head, status)
         self._drop(hedged_try, reusable=ended)
         if again == "retry":
-            self._begin(judged)
+            self._begin(with_status)
 
     def hedge_failed(self, hedged_try: "HedgedTry", kind: FailureKind, reply: Reply) -> None:
         """Handle a hedged attempt that ended without a response."""
         exchange = self._exchange
         others = len(self._hedges) - 1 + exchange.trying
         wanted = exchange.plan.retry.after_failure(kind)
-        again = self._judge(kind, wanted=wanted, hedged=hedged_try.hedged, others=others)
+        again = self._hedge_verdict(kind, wanted=wanted, hedged=hedged_try.hedged, others=others)
         self._drop(hedged_try, reusable=False)
         if again == "retry":
             self._begin(None)
@@ -1065,7 +1065,9 @@ class RetryAttempts:
             if hedged_try.channel is not None and not hedged_try.hedged:
                 exchange.plan.target.failed(hedged_try, "per-try-timeout", hedged_try.sent_at)
 
-    def _judge(self, kind: FailureKind | None = None, *, wanted: bool, hedged: bool, others: int) -> HedgeVerdict:
+    def _hedge_verdict(
+        self, kind: FailureKind | None = None, *, wanted: bool, hedged: bool, others: int
+    ) -> HedgeVerdict:
         verdict: RetryVerdict = "no"
         if wanted and not hedged:
             verdict = self._verdict(kind)

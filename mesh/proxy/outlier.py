@@ -246,13 +246,13 @@ class OutlierDetector:
         for record, volume, rate in external:
             if volume >= volume_min:
                 record.success_rate = rate
-        self._judge(external, "success_rate", "failure_percentage", now)
-        self._judge(local, "local_origin_success_rate", "local_origin_failure_percentage", now)
+        self._detect_outliers(external, "success_rate", "failure_percentage", now)
+        self._detect_outliers(local, "local_origin_success_rate", "local_origin_failure_percentage", now)
         for record in records:
             if not record.ejected and now - record.unejected_at >= policy.interval_s and record.multiplier:
                 record.multiplier -= 1
 
-    def _judge(
+    def _detect_outliers(
         self,
         rates: list[tuple[OutlierRecord, int, float]],
         by_rate: EjectionKind,

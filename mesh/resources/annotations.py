@@ -6,7 +6,7 @@ from mesh.errors import ConfigError
 from mesh.resources.cert_manager import ISSUER_ANNOTATIONS
 from mesh.resources.gateway_api import linkerd
 from mesh.resources.istio.authorization_manifest import DRY_RUN
-from mesh.resources.schema import Judged, Keys, Remark
+from mesh.resources.schema import Keys, Remark, ValidationResult
 from mesh.traffic.route import DirectResponse, Rule
 
 # Annotations in other domains are for tools such as kubectl, Helm and Argo CD, and never affect traffic.
@@ -26,10 +26,10 @@ _INFORMATIONAL = (
 _AT: Keys = ("metadata", "annotations")
 
 
-def read_annotations(kind: str, annotations: object) -> Judged:
+def read_annotations(kind: str, annotations: object) -> ValidationResult:
     """Return the annotations to store with a resource, errors for invalid ones, and notes for ignored ones."""
     if not isinstance(annotations, Mapping):
-        return Judged({}, () if annotations is None else (Remark(_AT, "the value is not an object"),))
+        return ValidationResult({}, () if annotations is None else (Remark(_AT, "the value is not an object"),))
     stored: dict[str, object] = {}
     faults, notes = [], []
     for name, value in annotations.items():
@@ -47,7 +47,7 @@ def read_annotations(kind: str, annotations: object) -> Judged:
             notes.append(
                 Remark((*_AT, name), "Mesh does not support this annotation on this kind, so it has no effect")
             )
-    return Judged(stored, tuple(faults), tuple(notes))
+    return ValidationResult(stored, tuple(faults), tuple(notes))
 
 
 def _problem(name: str, value: object) -> str:

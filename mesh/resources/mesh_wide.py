@@ -23,7 +23,7 @@ from mesh.resources.istio.service_entry import Endpoint, Outside, endpoint_of, o
 from mesh.resources.istio.sidecar import EgressScope, egress_scope, includes_service
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.names import ROOT_NAMESPACE
-from mesh.resources.schema import judge
+from mesh.resources.schema import validate_schema
 from mesh.resources.token_providers import REQUEST_AUTHENTICATION, Authentication, authentication_of
 from mesh.resources.validity import SECURITY_KINDS, check_peer_authentication, check_selector, may_allow_more
 from mesh.traffic.fields import Table
@@ -134,10 +134,10 @@ def fails_closed(document: Document) -> bool:
         if document.kind == "PeerAuthentication":
             check_peer_authentication(document)
             workload_of(document)
-            return may_allow_more(document) or bool(judge(PEER_AUTHENTICATION, document.spec).faults)
+            return may_allow_more(document) or bool(validate_schema(PEER_AUTHENTICATION, document.spec).faults)
         if document.kind == "RequestAuthentication":
             authentication_of(document)
-            return may_allow_more(document) or bool(judge(REQUEST_AUTHENTICATION, document.spec).faults)
+            return may_allow_more(document) or bool(validate_schema(REQUEST_AUTHENTICATION, document.spec).faults)
     except ConfigError:
         return True
     return may_allow_more(document)  # `stored_policy` handles what the compiler rejects

@@ -90,7 +90,7 @@ class Remark(msgspec.Struct, frozen=True):
         return f"{path_of(self.keys)}: {self.text}" if self.keys else self.text
 
 
-class Judged(msgspec.Struct, frozen=True):
+class ValidationResult(msgspec.Struct, frozen=True):
     """The result of validation. `value` has the accepted fields, or is None if the whole document is rejected."""
 
     value: dict[str, object] | None
@@ -103,11 +103,11 @@ def path_of(keys: Keys) -> str:
     return "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
 
 
-def judge(shape: Fields, value: object) -> Judged:
+def validate_schema(shape: Fields, value: object) -> ValidationResult:
     """Validate a document against the schema of its kind."""
-    judge = _Judge()
-    kept = judge.value(shape, value, ())
-    return Judged(kept if isinstance(kept, dict) else None, tuple(judge.faults), tuple(judge.notes))
+    validator = _Validator()
+    kept = validator.value(shape, value, ())
+    return ValidationResult(kept if isinstance(kept, dict) else None, tuple(validator.faults), tuple(validator.notes))
 
 
 def described(shape: Schema, path: str = "") -> Iterator[tuple[str, Leaf | Unsupported | Noted]]:
@@ -134,7 +134,7 @@ class _Missing:
 _MISSING: Final = _Missing()
 
 
-class _Judge:
+class _Validator:
     def __init__(self) -> None:
         self.faults: list[Remark] = []
         self.notes: list[Remark] = []

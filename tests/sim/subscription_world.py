@@ -11,7 +11,7 @@ from collections import Counter, deque
 from agent.acl.resolver import ServerResolver
 from agent.cluster.publishing import GuardedState
 from agent.rpc.calls import Principal
-from agent.state.guard import Guard, Judge
+from agent.state.guard import AuthorizerLookup, Guard
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.usage import Usage
 from mesh.errors import MeshError
@@ -51,7 +51,7 @@ class Replica:
         self.fsm, self.applied = Fsm(Store()), 0
         self.store = self.fsm.store
         resolver = ServerResolver(self.store, "dc1", ClusterTime(lambda: 0.0), ask=None)
-        self.guard = Guard(self.store, Judge(resolver, Usage()))
+        self.guard = Guard(self.store, AuthorizerLookup(resolver, Usage()))
 
     def apply(self, data: bytes) -> tuple:
         self.applied += 1

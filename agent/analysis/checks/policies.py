@@ -34,7 +34,7 @@ from mesh.resources.istio.egress import denying_intention
 from mesh.resources.kinds import KINDS
 from mesh.resources.mesh_wide import WorkloadPolicies, fails_closed, workload_policies
 from mesh.resources.names import ROOT_NAMESPACE
-from mesh.resources.schema import judge, path_of
+from mesh.resources.schema import path_of, validate_schema
 from mesh.resources.token_providers import tests_jwt_claims
 from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS, SELECTING_KINDS, dropped_fields
@@ -192,7 +192,7 @@ def _fault(document: Document) -> str:
     if UNREADABLE in document.notes:
         return UNREADABLE
     schema = _SCHEMAS.get(document.kind)
-    for fault in judge(schema, document.spec).faults if schema is not None else ():
+    for fault in validate_schema(schema, document.spec).faults if schema is not None else ():
         return f"{path_of(('spec', *fault.keys))}: {fault.text}"
     try:
         translate(document)

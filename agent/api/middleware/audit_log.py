@@ -10,7 +10,7 @@ from agent.http.shown import shown
 from agent.logs.lines import LineWriter
 from agent.logs.targets import LogFile, RotatedFile
 from agent.rpc.calls import Principal
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.system.runtime import Runtime
 from mesh.acl.secrets import HIDDEN
 from mesh.errors import CODE_HEADER, Code, ConfigError
@@ -28,12 +28,12 @@ class AuditLog:
     in the agent's log.
     """
 
-    def __init__(self, files: Sequence[LogFile], judge: Judge, runtime: Runtime) -> None:
+    def __init__(self, files: Sequence[LogFile], judge: AuthorizerLookup, runtime: Runtime) -> None:
         """Open the audit log files. Raise ConfigError if one of them cannot be written.
 
         `judge` is the ACL resolver, which is used to look up the accessor ID of each request's token.
         """
-        self._judge = judge
+        self._lookup = judge
         self._runtime = runtime
         self._writers: list[LineWriter] = []
         for one in files:
@@ -49,7 +49,7 @@ class AuditLog:
 
         `token` is its ACL secret, and `client` its source address.
         """
-        rights = self._judge.known(Principal(token or self._judge.default_token()))
+        rights = self._lookup.known(Principal(token or self._lookup.default_token()))
         headers = dict(head.headers)
         denied = response.status in _DENIAL_STATUSES or (CODE_HEADER, Code.PERMISSION_DENIED) in response.headers
         path = head.path.decode("utf-8", "backslashreplace")

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 from agent.http.permission import Precheck
 from agent.http.request import ApiRequest, ApiResponse, Reply, Route
 from agent.rpc.calls import Principal
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.usage import Recording
 
 NAMED_BODY_BYTES_MAX: Final = 8 * 1024  # up to this body size, a denial names the requested object
 
 
-def denying_early(routes: Iterable[Route], judge: Judge, datacenter: str) -> tuple[Route, ...]:
+def denying_early(routes: Iterable[Route], judge: AuthorizerLookup, datacenter: str) -> tuple[Route, ...]:
     """Return the routes, adding an ACL check before body decoding to each route that declares a precheck.
 
     `judge` is the ACL resolver. `datacenter` is this agent's datacenter; requests for other datacenters skip the check.
@@ -28,21 +28,21 @@ def denying_early(routes: Iterable[Route], judge: Judge, datacenter: str) -> tup
     return tuple(_prechecked(route, route.precheck, judge, datacenter) if route.precheck else route for route in routes)
 
 
-def _prechecked(route: Route, precheck: Precheck, judge: Judge, datacenter: str) -> Route:
+def _prechecked(route: Route, precheck: Precheck, lookup: AuthorizerLookup, datacenter: str) -> Route:
     inner = route.handler
 
     def handler(request: ApiRequest) -> Reply:
         if request.params.datacenter() not in ("", datacenter):
             return inner(request)  # a token can have other permissions there
-        speaker = Principal(request.token or judge.default_token())
-        rights = judge.known(speaker)
+        speaker = Principal(request.token or lookup.default_token())
+        rights = lookup.known(speaker)
         if rights is None:
             return late(request, speaker)
         _check(precheck, rights, request)
         return inner(request)
 
     async def late(request: ApiRequest, speaker: Principal) -> ApiResponse:
-        _check(precheck, await judge.rights(speaker), request)
+        _check(precheck, await lookup.rights(speaker), request)
         reply = inner(request)
         return reply if isinstance(reply, ApiResponse) else await reply
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from agent.http.permission import AGENT, ALL, Need, Permission
 from agent.http.request import ApiRequest, ApiResponse, Handler, Reply, Route
 from agent.rpc.calls import Principal
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from mesh.acl.rights import ALL_RIGHTS, Rights
 
 
@@ -18,7 +18,7 @@ def permission_of(route: Route) -> Permission:
     return route.permission
 
 
-def guarded(routes: Iterable[Route], judge: Judge, node: str) -> tuple[Route, ...]:
+def guarded(routes: Iterable[Route], judge: AuthorizerLookup, node: str) -> tuple[Route, ...]:
     """Return the routes, each wrapped with the ACL check that it declares.
 
     `judge` is the ACL resolver, and `node` is this agent's node name.
@@ -41,28 +41,28 @@ def require_needs(needs: Iterable[Need], rights: Rights, request: ApiRequest, no
             rights.require(resource, access, meant)
 
 
-def _guarded(route: Route, permission: Permission, judge: Judge, node: str) -> Route:
+def _guarded(route: Route, permission: Permission, lookup: AuthorizerLookup, node: str) -> Route:
     if permission.where == "servers":
         return route
     inner: Handler = route.handler
     needs = permission.needs if permission.where == "agent" else ()
 
     def speaker(request: ApiRequest) -> Principal:
-        return Principal(request.token or judge.default_token())
+        return Principal(request.token or lookup.default_token())
 
     def require(request: ApiRequest, rights: Rights) -> None:
         if rights is not ALL_RIGHTS:
             require_needs(needs, rights, request, node)
 
     def admit(request: ApiRequest) -> None:
-        rights = judge.known(speaker(request))
+        rights = lookup.known(speaker(request))
         if rights is not None:
             require(request, rights)
 
     def handler(request: ApiRequest) -> Reply:
         if permission.where == "local handler" and request.params.datacenter():
             return inner(request)  # the token may be unknown here
-        rights = judge.known(speaker(request))
+        rights = lookup.known(speaker(request))
         if rights is None:
             return late(request)
         require(request, rights)
@@ -70,7 +70,7 @@ def _guarded(route: Route, permission: Permission, judge: Judge, node: str) -> R
         return inner(request)
 
     async def late(request: ApiRequest) -> ApiResponse:
-        request.rights = await judge.rights(speaker(request))
+        request.rights = await lookup.rights(speaker(request))
         require(request, request.rights)
         reply = inner(request)
         return reply if isinstance(reply, ApiResponse) else await reply

@@ -20,7 +20,7 @@ from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import EdgesGathered
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
-from mesh.authz.dry_run import Change, JudgedEdge, Outcome, judge, replaced
+from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome, evaluate, replaced
 from mesh.authz.observed import MINUTES, ObservedListener
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
@@ -184,7 +184,7 @@ class TrafficApi(StateFamily):
         current = (await self._backend(request).read(ListIntentions(), ReadOptions())).value
         audited = await audited_services(self._agents_own)
         gathered = await self._gather(request.token, since_s)
-        judged = judge(
+        evaluated = evaluate(
             gathered.listeners,
             current,
             replaced(current, proposed, destinations),
@@ -197,7 +197,7 @@ class TrafficApi(StateFamily):
         json_form: DryRun = {
             "Since": since_s,
             "Destinations": destinations,
-            "Edges": [_dry_run_edge_json(one) for one in judged],
+            "Edges": [_dry_run_edge_json(one) for one in evaluated],
             "Observed": [
                 {"Service": one.service, "Seconds": round(one.observed_s, 1), "LeftOut": one.left_out}
                 for one in gathered.listeners
@@ -264,7 +264,7 @@ def _listener_json(listener: ObservedListener) -> ObservedService:
     }
 
 
-def _dry_run_edge_json(edge: JudgedEdge) -> DryRunEdge:
+def _dry_run_edge_json(edge: EvaluatedEdge) -> DryRunEdge:
     return {
         "Effect": _EFFECTS[edge.change],
         "Change": edge.change,

@@ -293,7 +293,7 @@ class _Rollout:
             self._move(percent)
             click.echo(self._canary.said(percent))
             if percent:
-                self._judge()
+                self._evaluate_step()
 
     def go_back(self) -> None:
         """Roll back: send all traffic to the old version."""
@@ -326,7 +326,7 @@ class _Rollout:
         self._patiently(lambda: self._api.attempt("PUT", "/v1/resources", body=body))
         self._percent = percent
 
-    def _judge(self) -> None:
+    def _evaluate_step(self) -> None:
         """Watch the new version's metrics until the step's interval has passed and enough requests were counted.
 
         Raise _Failed if the error rate or latency exceeds its limit, or if ten intervals bring too few requests.

@@ -30,7 +30,7 @@ from mesh.traffic.external_hosts import is_external
 
 F = TypeVar("F", bound=Callable[..., object])
 
-_JUDGING_S_MAX = 600.0  # an agent needs minutes to validate ten thousand resources
+_VALIDATION_S_MAX = 600.0  # an agent needs minutes to validate ten thousand resources
 _COLUMNS = ("Kind", "Namespace", "Name", "State")
 _DELETED_TOGETHER = 1000
 _DIFFERENT = 2  # exit status when `diff` finds changes or `analyze` finds problems
@@ -70,7 +70,7 @@ def apply(*, files: tuple[str, ...], of_namespace: str, warn_only: bool, dry_run
     The change is atomic: if one resource is rejected, none is applied. Kubernetes' own kinds, such as Deployment and
     Service, are skipped with a note. So are Secrets and ConfigMaps without TLS material.
     """
-    api = connect(answer_timeout_s=_JUDGING_S_MAX)
+    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     reading = _read(api, files, of_namespace, lenient=warn_only)
     if not reading.accepted:
         return
@@ -106,7 +106,7 @@ def get(
     As in kubectl, KIND can be singular, plural, short or qualified (virtualservice, virtualservices, vs,
     virtualservices.networking.istio.io), or several kinds separated by commas.
     """
-    api = connect(answer_timeout_s=_JUDGING_S_MAX)
+    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     namespace, selected = "" if everywhere else of_namespace, _selected(api, words)
     found = [] if selected else _resources(api, "", "" if files else namespace)
     for kinds, name in selected:
@@ -148,7 +148,7 @@ def diff(*, files: tuple[str, ...], of_namespace: str, output_format: str, **_: 
 
     The exit status is 2 if there are changes.
     """
-    api = connect(answer_timeout_s=_JUDGING_S_MAX)
+    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     reading = _read(api, files, of_namespace)
     if _put(api, reading, {"dry-run": ""}, accept=(403,)) is None:
         click.echo(
@@ -222,7 +222,7 @@ def delete(
         raise click.UsageError("specify either -f FILE or KIND NAME")
     if keep and not files:
         raise click.UsageError("-except needs -f FILE")
-    api = connect(answer_timeout_s=_JUDGING_S_MAX)
+    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     if owner:
         _delete_owned(api, owner, dry_run=dry_run)
     for kinds, name in _selected(api, words):
@@ -307,7 +307,7 @@ def analyze(*, files: tuple[str, ...], of_namespace: str, output_format: str, **
     ineffective policies. With -f, the files are analyzed as if they were applied. The exit status is 2 if there are
     findings.
     """
-    api = connect(answer_timeout_s=_JUDGING_S_MAX)
+    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     reading = _read(api, files, of_namespace)
     response = api.call("POST", "/v1/resources/analysis", body=_body(reading))
     findings = _objects(response.json())
@@ -369,7 +369,7 @@ def explain(
     """
     if (service or path != "/" or port or sni) if url else (client or not (caller and service)):
         raise click.UsageError("specify either -from and -to, or a URL such as https://shop.example/cart")
-    api = connect(answer_timeout_s=_JUDGING_S_MAX)
+    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     reading = _read(api, files, of_namespace)
     query_params = {"source": caller, "destination": service, "method": method, "path": path, "header": headers}
     query_params |= {

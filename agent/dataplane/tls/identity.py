@@ -61,7 +61,7 @@ class SidecarIdentity:
         self._unix_time_s = unix_time_s
         # A certificate's content does not change, so only its dates are checked again. Handshakes dominate the cost of
         # many short connections, and parsing is a large part of each.
-        self._judged: OrderedDict[tuple[bytes, str], Svid] = OrderedDict()
+        self._verified: OrderedDict[tuple[bytes, str], Svid] = OrderedDict()
         self._chains: dict[tuple[bytes, ...], bool] = {}  # the results of `still_trusts`
         self._clock_ahead_s = clock_ahead_s
         self._cluster_time = cluster_time
@@ -224,7 +224,7 @@ class SidecarIdentity:
         if leaf is None:
             raise InvalidIdentity(f"the {role} presented no certificate")
         key = (leaf, role)
-        svid = self._judged.get(key)
+        svid = self._verified.get(key)
         now_s = self.now_s()
         if svid is None:
             bundle = self._bundle_of(leaf)
@@ -235,9 +235,9 @@ class SidecarIdentity:
                 svid = replace(svid, workload=peer_caller(bundle.peer, svid.workload.name))
             elif bundle is self._own and svid.workload is not None:  # only a remote caller has a datacenter
                 svid = replace(svid, workload=replace(svid.workload, datacenter=""))
-            self._judged[key] = svid
-            if len(self._judged) > IDENTITIES_MAX:
-                self._judged.popitem(last=False)
+            self._verified[key] = svid
+            if len(self._verified) > IDENTITIES_MAX:
+                self._verified.popitem(last=False)
         svid.check_time(now_s)
         if self._clock_ahead_s:
             _verify(chain, self._bundle_of(leaf), now_s)

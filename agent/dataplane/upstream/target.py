@@ -158,7 +158,7 @@ class PooledTarget(TargetBase):
         )
 
     def _watch(self, now: float) -> None:
-        """Add, update or remove each endpoint's outlier record, probation gate and EWMA to match the configuration."""
+        """Make each endpoint's outlier record, failure accrual gate and EWMA match the configuration."""
         config = self.config
         if config.outlier is None:
             self._detector = None
@@ -247,16 +247,16 @@ class PooledTarget(TargetBase):
         if isinstance(endpoint, PooledEndpoint):
             if self.fails_over:
                 endpoint.reached()
-            self._judge_head(endpoint, attempt, head, sent_at)
+            self._report_response(endpoint, attempt, head, sent_at)
 
     def undelivered(self, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
         """Record a response by which a sidecar reports that it cannot reach its application."""
         endpoint = attempt.endpoint
         if isinstance(endpoint, PooledEndpoint):
             endpoint.suspend()
-            self._judge_head(endpoint, attempt, head, sent_at)
+            self._report_response(endpoint, attempt, head, sent_at)
 
-    def _judge_head(self, endpoint: PooledEndpoint, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
+    def _report_response(self, endpoint: PooledEndpoint, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
         now = self.reactor.now
         if endpoint.ewma is not None:
             endpoint.unanswered.pop(attempt, None)

@@ -17,7 +17,7 @@ from mesh.filters.ext_authz import (
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import compile_edits
 from mesh.resources.names import is_external_host, service_of
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Remark, Schema, Unsupported, judge
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Remark, Schema, Unsupported, validate_schema
 from mesh.traffic.fields import Table
 
 _HTTP, _GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
@@ -92,7 +92,7 @@ def providers_of(settings: Table) -> Iterator[ExtAuthzProvider]:
     """Yield the valid providers of the mesh-wide settings. The policies that name an invalid one deny."""
     with suppress(ConfigError):
         for given in settings.tables("extensionProviders"):
-            if not judge(_PROVIDER, given.plain()).faults and not any(_faults(given)):
+            if not validate_schema(_PROVIDER, given.plain()).faults and not any(_faults(given)):
                 yield _provider(given)
 
 

@@ -9,7 +9,7 @@ from mesh.migrate.linkerd.inputs import GATEWAY_GROUP, ROUTE_KINDS, Inputs, Reso
 from mesh.migrate.linkerd.workloads import Cluster, Service
 from mesh.resources.annotations import read_annotations
 from mesh.resources.gateway_api import linkerd, schemas
-from mesh.resources.schema import judge
+from mesh.resources.schema import validate_schema
 
 Key = tuple[str, str]  # the namespace and the name of a Service
 
@@ -43,7 +43,7 @@ def require_valid(route: Resource, report: Report) -> None:
     spec = route.spec.take()
     assert isinstance(spec, dict)
     errors = []
-    for fault in judge(_SCHEMAS[route.kind], {"rules": [], **spec, "parentRefs": []}).faults:
+    for fault in validate_schema(_SCHEMAS[route.kind], {"rules": [], **spec, "parentRefs": []}).faults:
         field = route.spec
         for key in fault.keys:
             field = field.items()[key] if isinstance(key, int) else field[key]

@@ -26,7 +26,7 @@ from mesh.resources.istio.authorization_rules import rule_of
 from mesh.resources.istio.schemas import AUTHORIZATION_POLICY
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.names import ROOT_NAMESPACE, is_among, selects
-from mesh.resources.schema import judge
+from mesh.resources.schema import validate_schema
 from mesh.traffic.sources import Source
 
 
@@ -88,7 +88,7 @@ def stored_policy(document: Document) -> tuple[AccessPolicy, str]:
     policy denies every request to the services that it selects.
     """
     is_allow = document.spec.get("action", "ALLOW") == "ALLOW" and UNREADABLE not in document.notes
-    faults = judge(AUTHORIZATION_POLICY, document.spec).faults
+    faults = validate_schema(AUTHORIZATION_POLICY, document.spec).faults
     if UNREADABLE in document.notes:
         problem = UNREADABLE
     elif faults:

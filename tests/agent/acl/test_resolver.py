@@ -9,7 +9,7 @@ from agent.acl.client_resolver import ClientResolver
 from agent.acl.resolver import ServerResolver
 from agent.rpc.caller import UNKNOWN, Caller
 from agent.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, ResolvedToken, ResolveTokenCall
-from agent.state.guard import Judge, Principal
+from agent.state.guard import AuthorizerLookup, Principal
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.usage import Usage
@@ -197,7 +197,7 @@ async def test_requests_to_a_new_host_wait_until_it_knows_the_acl_mode(autojump_
     servers = Servers("deny")
     servers.is_away = True
     resolver = ClientResolver(servers, random.Random(1), data_dir=str(tmp_path), down_policy="extend-cache")
-    judge = Judge(resolver, Usage())
+    judge = AuthorizerLookup(resolver, Usage())
     await nursery.start(resolver.run)
     with pytest.raises(Unreachable, match="which ACL mode the cluster uses"):
         await judge.rights(Principal(""))
@@ -214,7 +214,7 @@ async def test_a_host_that_was_down_when_acls_were_enabled_learns_the_mode_befor
         servers = Servers("deny")
         servers.is_away = is_away
         resolver = ClientResolver(servers, random.Random(1), data_dir=str(tmp_path), down_policy="extend-cache")
-        judge = Judge(resolver, Usage())
+        judge = AuthorizerLookup(resolver, Usage())
         assert judge.known(Principal("")) is None
         await nursery.start(resolver.run)
         assert (await judge.rights(Principal(""))).allows("key", "read", "a") == is_away
@@ -226,7 +226,7 @@ async def test_no_request_is_authorized_against_acls_when_there_is_no_server(aut
     servers.is_away, servers.may_judge = True, False
     resolver = ClientResolver(servers, random.Random(1), data_dir="", down_policy="extend-cache")
     await nursery.start(resolver.run)
-    assert await Judge(resolver, Usage()).rights(Principal("")) is ALL_RIGHTS
+    assert await AuthorizerLookup(resolver, Usage()).rights(Principal("")) is ALL_RIGHTS
     servers.is_away = False
     await trio.sleep(10)
     assert resolver.mode == "deny"

@@ -19,7 +19,7 @@ from agent.gateways.tokens import GatewayTokens
 from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.services.local_state import LocalState
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.state.open_requests import OpenRequests
 from agent.system.cluster_time import ClusterTime
 from agent.telemetry import Metrics
@@ -67,7 +67,7 @@ async def agent(config: AgentConfig, nursery: trio.Nursery) -> AsyncIterator[Age
 
     node = Node("node-1", "10.1.2.3", node_id=NODE_ID, datacenter="dc1", meta={"rack": "7"})
     resolver = ServerResolver(Store(), "dc1", ClusterTime(runtime.unix_time_s), ask=None)  # ACLs are off
-    tokens = GatewayTokens(state, backend, OpenRequests(Judge(resolver, Usage())), acls_enforced=bool)
+    tokens = GatewayTokens(state, backend, OpenRequests(AuthorizerLookup(resolver, Usage())), acls_enforced=bool)
     routes = (
         *AgentServicesApi(
             state, defaults, checks, runtime, "dc1", written=trio.lowlevel.checkpoint, gateway_tokens=tokens

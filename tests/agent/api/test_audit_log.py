@@ -10,7 +10,7 @@ import pytest
 from agent.api.middleware.audit_log import AuditLog
 from agent.http.messages import ApiResponse
 from agent.logs.targets import LogFile
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.system.runtime import Runtime
 from mesh.acl.rights import ALL_RIGHTS, Rights
 from mesh.acl.usage import Usage
@@ -35,7 +35,7 @@ HEAD = RequestHead(b"GET", b"/v1/kv/a", b"token=secret", b"localhost:8500", ((b"
 
 
 def log_to(path: str, **fields: object) -> AuditLog:
-    return AuditLog([LogFile(path=path, **fields)], Judge(One(), Usage()), Runtime())
+    return AuditLog([LogFile(path=path, **fields)], AuthorizerLookup(One(), Usage()), Runtime())
 
 
 def test_an_audit_line_has_the_caller_action_and_source_and_no_secret(tmp_path):

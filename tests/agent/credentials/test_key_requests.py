@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from agent.acl.resolver import ServerResolver
 from agent.credentials.key_requests import KeyRequests
 from agent.rpc.calls import Principal, PrivateKeyCall
-from agent.state.guard import Guard, Judge
+from agent.state.guard import AuthorizerLookup, Guard
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.usage import Usage
 from mesh.effective.config import EffectiveConfig
@@ -42,7 +42,7 @@ def requests():
     )
     for service in (EDGE, replace(EDGE, service="other", service_id="other"), Service("edge", "plain")):
         log.apply(Register(Node("n1", "10.0.0.1"), service))
-    judge = Judge(ServerResolver(log.store, "dc1", ClusterTime(float), None), Usage())
+    judge = AuthorizerLookup(ServerResolver(log.store, "dc1", ClusterTime(float), None), Usage())
     return KeyRequests(log.store, Guard(log.store, judge), "dc1")
 
 

@@ -8,7 +8,7 @@ from agent.acl.resolver import ServerResolver
 from agent.rpc import result_parts
 from agent.rpc.calls import OWN, Part, ReadResponse, decode_read_response, encode_read
 from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, not_held
-from agent.state.guard import Guard, Judge
+from agent.state.guard import AuthorizerLookup, Guard
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.rights import Rights
 from mesh.acl.usage import Usage
@@ -83,7 +83,7 @@ async def test_an_older_agent_gets_one_response_up_to_the_wire_limit(monkeypatch
 
 async def test_a_filtered_result_is_shared_only_between_callers_with_the_same_permissions():
     store, result = Store(), IndexedResult(ANSWER.value, ReadMeta(7))
-    judge = Judge(ServerResolver(store, "dc1", ClusterTime(float), None), Usage())
+    judge = AuthorizerLookup(ServerResolver(store, "dc1", ClusterTime(float), None), Usage())
     guard = Guard(store, judge)
     one, other = (Rights([Rule("key", key, is_prefix=False, level="read")]) for key in ("big/1", "big/2"))
     assert guard.is_slow(one, QUERY, result)

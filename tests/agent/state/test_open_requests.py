@@ -6,7 +6,7 @@ import trio.testing
 
 from agent.acl.resolver import ServerResolver
 from agent.rpc.calls import Principal, ResolvedToken, ResolveTokenCall
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.state.open_requests import OpenRequests
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.usage import Usage
@@ -24,7 +24,7 @@ class Server:
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery, self._store = nursery, Store()
         self._resolver = ServerResolver(self._store, "dc1", ClusterTime(trio.current_time), self._ask)
-        self._judge = Judge(self._resolver, Usage())
+        self._judge = AuthorizerLookup(self._resolver, Usage())
         self.requests = OpenRequests(self._judge)
         self.news = trio.Event()
         self.waits: list[float] = []

@@ -22,7 +22,7 @@ from agent.host.proxy_monitor import ProxyMonitor
 from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
 from agent.sidecars.external_proxies import DENIED, ExternalProxies, ExternalProxy
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.state.open_requests import OpenRequests
 from agent.system.cluster_time import ClusterTime
 from agent.system.runtime import Runtime
@@ -100,7 +100,7 @@ class Agent:
         policy = AclPolicy("all", "all", rules=(Rule("service", "", is_prefix=True, level="write"),))
         wide = AclToken(accessor="all", secret=WIDE_TOKEN, grants=Grants(policies=("all",)))
         store = store_with(AclModeSet(AclMode("deny", "deny")), AclSet(token), AclSet(policy), AclSet(wide))
-        judge = Judge(ServerResolver(store, "dc1", ClusterTime(float), unknown_to_the_leader), Usage())
+        judge = AuthorizerLookup(ServerResolver(store, "dc1", ClusterTime(float), unknown_to_the_leader), Usage())
         self.state = LocalState("node-1", Runtime(seed=1), data_dir=None)
         self.external = ExternalProxies(ProxyOwners(self.state, None))
         surroundings = Surroundings(None, "node-1", self.state.token_of, lambda: [str(folder)], random.Random(1))

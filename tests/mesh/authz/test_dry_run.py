@@ -5,7 +5,7 @@ import random
 import pytest
 
 from mesh.authz import Policy, source_rules
-from mesh.authz.dry_run import judge, replaced
+from mesh.authz.dry_run import evaluate, replaced
 from mesh.authz.observed import OVERFLOW_PATH, Edge, EdgeTable, ObservedListener
 from mesh.model.intention import Intention
 from tests.support.sidecars.policy_cases import SERVICE, make_case, make_rules
@@ -22,7 +22,7 @@ def permit(action: str, **http) -> dict:
 
 
 def change(edge: Edge, current, proposed, *, default_allow=False, http=True):
-    (judged,) = judge([ObservedListener("api", http, 60.0, (edge,))], current, proposed, default_allow=default_allow)
+    (judged,) = evaluate([ObservedListener("api", http, 60.0, (edge,))], current, proposed, default_allow=default_allow)
     return judged.change
 
 
@@ -90,7 +90,7 @@ def test_only_the_named_destinations_are_replaced():
 def test_the_worst_changes_are_listed_first():
     edges = tuple(Edge(source, "GET", "/", count, 0, ("/",)) for source, count in (("a", 1), ("b", 9), ("c", 5)))
     current = [Intention(source, "api", "allow") for source in "ab"]
-    judged = judge(
+    judged = evaluate(
         [ObservedListener("api", True, 9.0, edges)], current, [Intention("c", "api", "allow")], default_allow=False
     )
     assert [(one.source, one.change) for one in judged] == [("b", "cut"), ("a", "cut"), ("c", "opened")]
@@ -115,7 +115,7 @@ def test_predicted_denials_and_approvals_are_correct(seed):
             cases.append((case.source, case.method, request.path.decode(), before, after))
         edges = table.report(60.0, 2.0)[1]
         listener = ObservedListener(SERVICE, True, 2.0, edges)
-        for judged in judge([listener], current, proposed, default_allow=False):
+        for judged in evaluate([listener], current, proposed, default_allow=False):
             for source, method, path, before, after in cases:
                 if (source, method) == (judged.source, judged.method) and path in judged.samples:
                     if judged.change == "cut":

@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.authz import Policy, authorize
-from mesh.authz.dry_run import judge
+from mesh.authz.dry_run import evaluate
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.authz.peers import peer_caller, with_peers
 from mesh.authz.rules import source_rules
@@ -49,7 +49,7 @@ def test_a_peers_caller_is_decided_by_that_peers_intentions(intentions, default_
 )
 def test_a_dry_run_reports_the_peers_calls_that_a_deny_would_cut(source, change):
     listener = ObservedListener("api", http=False, observed_s=60.0, edges=(Edge(EAST_WEB.name, "", "", 10, 0),))
-    (judged,) = judge([listener], [], [Intention(source, "api", "deny")], default_allow=True)
+    (judged,) = evaluate([listener], [], [Intention(source, "api", "deny")], default_allow=True)
     assert (judged.now, judged.change) == ("allow", change)
 
 

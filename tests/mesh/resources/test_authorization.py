@@ -10,7 +10,7 @@ from mesh.http.head import RequestHead
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization import at_port, policy_of, with_policies
 from mesh.resources.kinds import KINDS
-from mesh.resources.schema import judge
+from mesh.resources.schema import validate_schema
 from tests.support.sidecars.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
 
 SPEC = next(kind.spec for kind in KINDS if kind.name == "AuthorizationPolicy")
@@ -76,7 +76,7 @@ def expected(policies, case):
 def compiled(specs, intentions, *, default_allow):
     policies = []
     for number, spec in enumerate(specs):
-        judged = judge(SPEC, spec)
+        judged = validate_schema(SPEC, spec)
         assert not judged.faults, judged.faults
         policy = policy_of(Document("AuthorizationPolicy", str(number), spec=judged.value))
         policies.append(at_port(policy, int(PORTS[0])))

@@ -13,7 +13,7 @@ from mesh.resources.document import Document, entry_of
 from mesh.resources.istio.binding import ISTIO_GATEWAY
 from mesh.resources.kinds import KINDS, MESH_SETTINGS
 from mesh.resources.reference import reference
-from mesh.resources.schema import Fields, Leaf, Noted, Unsupported, judge
+from mesh.resources.schema import Fields, Leaf, Noted, Unsupported, validate_schema
 from mesh.resources.translate import translate
 from tests.support.gateways.gateway_api import is_for_gateways
 from tests.support.resources.effective import effective
@@ -69,7 +69,7 @@ def entries(kind, spec):
 @pytest.mark.parametrize(("kind", "way", "shape"), FIELDS, ids=lambda one: one.name if hasattr(one, "spec") else "")
 def test_each_field_has_an_effect_or_is_rejected_or_noted(kind, way, shape):
     documents = [minimal(kind.spec, way, number) for number in (0, 1)]
-    judged = [judge(kind.spec, document) for document in documents]
+    judged = [validate_schema(kind.spec, document) for document in documents]
     if isinstance(shape, Unsupported):
         assert [fault.text for one in judged for fault in one.faults] == [shape.advice] * 2
         return
@@ -101,7 +101,7 @@ def test_every_given_field_is_stored_or_reported(kind):
     rng = random.Random(7)
     for _ in range(1000):
         document = any_document(kind.spec, rng)
-        judged = judge(kind.spec, document)
+        judged = validate_schema(kind.spec, document)
         told = [remark.keys for remark in (*judged.faults, *judged.notes)]
         if not judged.faults:
             kept = leaves(judged.value)
@@ -128,7 +128,7 @@ def test_a_rejected_field_drops_its_whole_match():
         {"match": [refused, {"uri": {"exact": "/b"}}], "redirect": {"uri": "/c"}},
         {"match": [refused], "redirect": {"uri": "/d"}},
     ]}  # fmt: skip
-    judged = judge(KINDS[0].spec, spec)
+    judged = validate_schema(KINDS[0].spec, spec)
     assert [str(fault).partition(":")[0] for fault in judged.faults] == [
         "http[0].match[0].statPrefix",
         "http[1].match[0].statPrefix",

@@ -52,7 +52,7 @@ from agent.rpc.calls import (
     ResolveTokenCall,
     StatusResponse,
 )
-from agent.state.guard import Judge
+from agent.state.guard import AuthorizerLookup
 from agent.system.cluster_time import ClusterTime
 from agent.system.runtime import Runtime
 from mesh.acl.usage import Usage
@@ -107,7 +107,7 @@ def all_routes(backend: MemoryBackend, runtime: Runtime) -> tuple[Route, ...]:
 
     resolver = ServerResolver(store, "dc1", time, ask)
     routes = Datacenters("dc1", lambda name: _routes(backend.in_datacenter(name), runtime)).routes()
-    return guarded(routes, Judge(resolver, Usage()), "host")
+    return guarded(routes, AuthorizerLookup(resolver, Usage()), "host")
 
 
 def _routes(backend: MemoryBackend, runtime: Runtime) -> list[Route]:
