@@ -12,7 +12,7 @@ from agent.config.acl import DownPolicy
 from agent.rpc.calls import ResolvedToken, ResolveTokenCall
 from agent.system.backoff import Backoff
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Code, MeshError, NoLeader, OutcomeUnknown, UnknownToken, Unreachable
 from mesh.model.acl import ANONYMOUS_SECRET, AclMode, Default, Mode
 from mesh.model.query import GetAclMode, IndexedResult, ReadOptions, StandingRead
@@ -77,17 +77,17 @@ class ClientResolver:
         """The cluster's default ACL policy, which applies where no rule matches."""
         return self._default
 
-    def known(self, secret: str) -> Rights | None:
+    def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if they are known without asking a server, or else None."""
         if self._mode == "off":
-            return ALL_RIGHTS
+            return ALLOW_ALL
         kept = self._kept.get(secret or ANONYMOUS_SECRET)
         if kept is None:
             return None
         is_current = kept.answer.index >= self._index if self._follows_mode else not self._denies_when_down
         return kept.rights if is_current else None
 
-    async def rights(self, secret: str) -> Rights:
+    async def rights(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         with trio.move_on_after(FIRST_WORD_S):
             await self._mode_known.wait()
@@ -107,7 +107,7 @@ class ClientResolver:
             del self._pending[secret]
             pending.set()
 
-    async def _fetch(self, secret: str) -> Rights:
+    async def _fetch(self, secret: str) -> AclAuthorizer:
         kept = self._kept.get(secret)
         try:
             response = await self._servers.ask(ResolveTokenCall(secret, self._index))

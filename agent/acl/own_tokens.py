@@ -9,7 +9,7 @@ from agent.acl.resolver import Resolver
 from agent.config.acl import AclTokens
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import ConfigError
 from mesh.model.acl import Default, Mode, Rule
 
@@ -110,7 +110,7 @@ class WithRecovery:
     def __init__(self, resolver: Resolver, tokens: OwnTokens, node: str) -> None:
         self._resolver = resolver
         self._tokens = tokens
-        self._recovery = Rights(
+        self._recovery = AclAuthorizer(
             (Rule("agent", node, is_prefix=False, level="write"), Rule("node", "", is_prefix=True, level="read")),
             accessor=RECOVERY_ACCESSOR,
         )
@@ -125,7 +125,7 @@ class WithRecovery:
         """The cluster's default ACL policy, which applies where no rule matches."""
         return self._resolver.default
 
-    def known(self, secret: str) -> Rights | None:
+    def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if they are known without asking a server, or else None.
 
         The agent recovery token is always known.
@@ -134,7 +134,7 @@ class WithRecovery:
             return self._recovery
         return self._resolver.known(secret)
 
-    async def rights(self, secret: str) -> Rights:
+    async def rights(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. The agent recovery token needs no server."""
         found = self.known(secret)
         return await self._resolver.rights(secret) if found is None else found

@@ -10,7 +10,7 @@ from agent.system.cluster_time import APART_S_MIN, ClusterTime
 from mesh.acl.builtin import ANONYMOUS
 from mesh.acl.gateway_tokens import limited_rules
 from mesh.acl.granted import rules_of
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Code, NoLeader, UnknownToken
 from mesh.model.acl import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, AclMode, AclToken, Default, Mode
 from mesh.state.store import Store
@@ -28,7 +28,7 @@ _NO_TOKENS_YET: Final = (
 class Resolver(Protocol):
     """The interface for looking up an ACL token's permissions by the token's secret.
 
-    Repeated lookups of a token return the same `Rights` object until the token's permissions change.
+    Repeated lookups of a token return the same `AclAuthorizer` object until the token's permissions change.
     """
 
     @property
@@ -41,7 +41,7 @@ class Resolver(Protocol):
         """The cluster's default ACL policy, which applies where no rule matches."""
         ...
 
-    def known(self, secret: str) -> Rights | None:
+    def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if they are known locally, or None if the caller must await `rights` instead.
 
         An empty secret means the anonymous token. If the cluster's ACL mode is `off`, every token has all permissions.
@@ -49,7 +49,7 @@ class Resolver(Protocol):
         """
         ...
 
-    async def rights(self, secret: str) -> Rights:
+    async def rights(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         ...
 
@@ -62,19 +62,19 @@ class Kept(NamedTuple):
     """
 
     answer: ResolvedToken
-    rights: Rights
+    rights: AclAuthorizer
     row: AclToken | None = None
 
     @classmethod
     def made(cls, answer: ResolvedToken, former: "Kept | None", row: AclToken | None = None) -> "Kept":
         """Create a cache entry from `answer`, a server's response to an ACL token lookup.
 
-        `former` is the token's previous cache entry, if any. If the permissions have not changed, its `Rights` object
-        is reused, because other caches use that object as a key.
+        `former` is the token's previous cache entry, if any. If the permissions have not changed, its `AclAuthorizer`
+        object is reused, because other caches use that object as a key.
         """
         if former is not None and replace(former.answer, index=answer.index) == answer:
             return cls(answer, former.rights, row)
-        return cls(answer, Rights(answer.rules, accessor=answer.accessor, default=answer.default), row)
+        return cls(answer, AclAuthorizer(answer.rules, accessor=answer.accessor, default=answer.default), row)
 
 
 class ServerResolver:
@@ -129,11 +129,11 @@ class ServerResolver:
             return _NOT_LOADED
         return store.acl.mode if store.acl.mode.create_index or store.cluster_id else self._first
 
-    def known(self, secret: str) -> Rights | None:
+    def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if this server's own state is enough to resolve it, or else None."""
         table, mode = self._store.acl, self._row
         if mode.mode == "off":
-            return ALL_RIGHTS
+            return ALLOW_ALL
         if mode is _NOT_LOADED:
             return None
         if table is not self._table:  # a snapshot was restored, so indexes may have gone backwards
@@ -151,7 +151,7 @@ class ServerResolver:
             return None
         return kept.rights
 
-    async def rights(self, secret: str) -> Rights:
+    async def rights(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         found = self.known(secret)
         return Kept.made(await self._call(ResolveTokenCall(secret)), None).rights if found is None else found

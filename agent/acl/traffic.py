@@ -8,7 +8,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.secrets import HIDDEN
 from mesh.acl.usage import Recording
 from mesh.authz.observed import OVERFLOW_PATH, Edge, ObservedListener
@@ -16,7 +16,7 @@ from mesh.proxy.target_report import TargetReport
 
 
 def visible_listeners(
-    rights: Rights, listeners: Iterable[ObservedListener], *, node: str = ""
+    rights: AclAuthorizer, listeners: Iterable[ObservedListener], *, node: str = ""
 ) -> tuple[ObservedListener, ...]:
     """Return the traffic recorded by sidecar listeners, hiding HTTP methods and paths from unauthorized callers.
 
@@ -31,8 +31,8 @@ def visible_listeners(
     )
 
 
-def _controls(rights: Rights, service: str) -> bool:
-    return rights.allows("service", "write", service) or rights.allows("intention", "write", service)
+def _controls(authorizer: AclAuthorizer, service: str) -> bool:
+    return authorizer.allows("service", "write", service) or authorizer.allows("intention", "write", service)
 
 
 def _without_paths(listener: ObservedListener) -> ObservedListener:
@@ -51,7 +51,7 @@ def _without_paths(listener: ObservedListener) -> ObservedListener:
     return replace(listener, edges=tuple(edges))
 
 
-def visible_nodes(rights: Rights, nodes: Iterable[str]) -> tuple[str, ...]:
+def visible_nodes(rights: AclAuthorizer, nodes: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted node names, with a placeholder for each node on which the caller lacks `node:read`.
 
     Such nodes are not dropped, because their number shows whether all agents contributed to a traffic report.
@@ -59,7 +59,7 @@ def visible_nodes(rights: Rights, nodes: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(node if rights.allows("node", "read", node) else HIDDEN for node in nodes))
 
 
-def visible_reports(rights: Rights, reports: Iterable[TargetReport]) -> tuple[TargetReport, ...]:
+def visible_reports(rights: AclAuthorizer, reports: Iterable[TargetReport]) -> tuple[TargetReport, ...]:
     """Return traffic reports without the names of services, hosts and endpoints that the caller may not read.
 
     The request counts are unchanged, because canary analysis needs them.

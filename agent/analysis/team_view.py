@@ -5,7 +5,7 @@ from typing import cast
 
 from agent.analysis.checks.finding import Finding
 from agent.state.backend import Backend
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.gateways.resource_access import may_manage, may_manage_service
 from mesh.model.config_entry import RESOURCE
 from mesh.model.query import IndexedResult, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
@@ -34,7 +34,7 @@ def with_all_resources(callers: Backend, agents_own: Backend) -> Backend:
     return cast(Backend, _WithResources(callers, agents_own))
 
 
-def own_findings(findings: Iterable[Finding], rights: Rights, stored: Entries) -> tuple[Finding, ...]:
+def own_findings(findings: Iterable[Finding], rights: AclAuthorizer, stored: Entries) -> tuple[Finding, ...]:
     """Return the findings about the caller's services, and about their resources, config entries and intentions."""
 
     def is_own(subject: str) -> bool:

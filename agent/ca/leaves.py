@@ -53,7 +53,7 @@ CLOCK_CHECK_S = 30.0  # bounds how late a renewal is noticed if the wall clock j
 RENEWAL_PAUSE_S = 10.0  # minimum per service; prevents a renewal loop if the leader's clock is far behind
 RETRY_S_MIN = 0.25
 RETRY_S_MAX = 30.0
-BY_RIGHTS_S = 2.0, 4.0  # first retry delay after an ACL denial, which an operator may fix at any time
+DENIED_RETRY_S = 2.0, 4.0  # first retry delay after an ACL denial, which an operator may fix at any time
 SHED_RETRY_S_MAX = 60.0  # upper bound of the random retry delay after the leader's rate limit
 UNUSED_S = 72 * 3600.0  # a leaf that nothing holds is renewed for this long after it was last requested
 DECLARED_UNUSED_S = 3600.0  # a leaf that is not renewed, or has a namespace, is dropped after this long without use
@@ -74,7 +74,7 @@ class Leaf(msgspec.Struct, frozen=True):
         return f"Leaf({self.issued.spiffe_id}, serial {self.issued.serial_number})"
 
 
-_BY_RIGHTS = (PermissionDenied, UnknownToken)  # ACL errors, which another token may avoid
+_DENIALS = (PermissionDenied, UnknownToken)  # ACL errors, which another token may avoid
 
 
 class _Entry:
@@ -216,7 +216,7 @@ class LeafManager:
         entry.asked_at = entry.requested_at = trio.current_time()
         if token and token != entry.token:
             entry.token = token
-            if isinstance(entry.refusal, _BY_RIGHTS):
+            if isinstance(entry.refusal, _DENIALS):
                 entry.refusal, entry.retry_at = None, 0.0
                 self._nudge(entry)
         entry.waiting += 1
@@ -415,7 +415,7 @@ class LeafManager:
         try:
             await self._renew(entry)
         except MeshError as error:
-            if isinstance(error, _BY_RIGHTS) and not (entry.holders or entry.waiting):
+            if isinstance(error, _DENIALS) and not (entry.holders or entry.waiting):
                 await self._drop(entry)
                 return
             self._failed(entry, error)
@@ -494,7 +494,7 @@ class LeafManager:
             try:
                 issued = await self._backend.on_behalf(declaration.token).sign_leaf(csr_der, *wanted)
                 reason = "" if stated_in(issued) == wanted else "a server is too old to issue it; upgrade all servers"
-            except _BY_RIGHTS as error:
+            except _DENIALS as error:
                 reason = str(error)
         if not reason:
             entry.unverified, entry.denials = "", 0
@@ -565,10 +565,10 @@ class LeafManager:
             pause_s = backoff_s(entry.failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
         if isinstance(error, Refused | InvalidIdentity | PermissionDenied | UnknownToken):
             entry.refusal = error if entry.leaf is None else None
-            denied_s = denial_backoff_s(entry.failures, rng=self._rng, first_s=BY_RIGHTS_S)
-            pause_s = denied_s if isinstance(error, _BY_RIGHTS) else RETRY_S_MAX
+            denied_s = denial_backoff_s(entry.failures, rng=self._rng, first_s=DENIED_RETRY_S)
+            pause_s = denied_s if isinstance(error, _DENIALS) else RETRY_S_MAX
         entry.retry_at = trio.current_time() + pause_s
-        is_new = not isinstance(error, _BY_RIGHTS) or entry.failures == 1
+        is_new = not isinstance(error, _DENIALS) or entry.failures == 1
         _LOG.log(
             logging.WARNING if is_new else logging.DEBUG,
             "no new certificate for service %s: %s; trying again in %.1f s",

@@ -102,13 +102,13 @@ class ProxyStatuses:
         server, turn = self._server, Turn()
         gathered = await server.backend.ask(EdgesGatherCall(_EDGES_SINCE_S, proxies=True))
         await self._refresh()
-        rights = await server.guard.rights(call.asker, call)
+        authorizer = await server.guard.rights(call.asker, call)
         reported = {one.node: one.proxies for one in gathered.proxies}
         nodes, stale, untracked, is_filtered = [], {}, [], False
         for member in sorted(server.gossip.members(), key=lambda one: one.name):
             await turn.share()
             node = member.name
-            if not rights.allows("node", "read", node):
+            if not authorizer.allows("node", "read", node):
                 is_filtered = True
                 continue
             if node in self._stale:
@@ -120,7 +120,7 @@ class ProxyStatuses:
             registered = (catalog.services[key, one] for one in catalog.service_keys_on(key))
             proxies = []
             for proxy in reported[node] if node in reported else unreported(registered):
-                if not rights.allows("service", "read", proxy.service):
+                if not authorizer.allows("service", "read", proxy.service):
                     is_filtered = True
                 elif state or proxy.state != SYNCED or not call.only_unsynced:
                     proxies.append(with_agent(proxy, state, self._ages_s.get(node)))

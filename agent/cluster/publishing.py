@@ -55,16 +55,16 @@ class GuardedState:
 
     def _read(self, topic: Topic) -> Sliced[Result]:
         query = cast(ReadQuery[object], topic.query)
-        rights = self._guard.known(_principal(topic.token), query)
-        if rights is None:
+        authorizer = self._guard.known(_principal(topic.token), query)
+        if authorizer is None:
             raise UnknownToken
-        self._guard.require_read(rights, query)
+        self._guard.require_read(authorizer, query)
         if queries.is_large(self._store, query):
             reading = yield from queries.run_in_steps(self._store, query)
         else:
             reading = queries.run(self._store, query)
         result = yield from self._guard.seen_in_steps(
-            rights, query, IndexedResult(reading.value, ReadMeta(reading.index))
+            authorizer, query, IndexedResult(reading.value, ReadMeta(reading.index))
         )
         return Result(result.value, reading.index, result.meta.is_less, reading.watch_keys)
 

@@ -103,7 +103,7 @@ from mesh.proxy.sync_status import NodeProxies
 from mesh.raft.config import RaftConfig
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from mesh.state.watch import ACL_RIGHTS, FORMATS, WatchKey, WatchRegistry
+from mesh.state.watch import ACL_PERMISSIONS, FORMATS, WatchKey, WatchRegistry
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -187,7 +187,7 @@ class ServerCluster(Cluster):
         self._writes = LocalWrites(self.raft, self.leadership, self._formats, self.store, metrics)
         self._tokens = self._make_tokens()
         self._set_up_acls(self._tokens.resolver, self.store)
-        registry.register((ACL_RIGHTS,), self.open_requests.acls_changed)
+        registry.register((ACL_PERMISSIONS,), self.open_requests.acls_changed)
         self.backend = self._make_backend()
         self.subscriptions = self._make_subscriptions(raft)
         self.rpc = self._make_rpc()

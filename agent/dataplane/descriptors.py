@@ -65,9 +65,9 @@ class DescriptorStream(trio.abc.ReceiveStream):
         if sockets:
             assert len(sockets) <= SOCKETS_PER_FRAME_MAX
             numbers = array.array("i", [sock.fileno() for sock in sockets])
-            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, numbers.tobytes())]
+            authorizer = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, numbers.tobytes())]
             try:
-                sent = await self._socket.sendmsg([data], rights)
+                sent = await self._socket.sendmsg([data], authorizer)
             except trio.ClosedResourceError:
                 raise
             except OSError as error:

@@ -15,7 +15,7 @@ from agent.http.large_body import LargeBody
 from agent.http.params import Params
 from agent.parsing.error_texts import code_of_text
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, decode
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.errors import InvalidRequest, Refused, UnknownDatacenter
 from mesh.http.head import Headers
 from mesh.model.command import CommandResult, Rejected
@@ -63,7 +63,7 @@ class ApiRequest:
         self.fields = fields
         self.client_address = client_address
         self.token = token
-        self.rights: Rights = ALL_RIGHTS  # the caller's permissions, for handlers that authorize
+        self.rights: AclAuthorizer = ALLOW_ALL  # the caller's permissions, for handlers that authorize
 
     def with_params(self, params: Params) -> "ApiRequest":
         """Return a copy of the request with the query parameters `params`.

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, Literal, NamedTuple
 
 from agent.http.messages import ApiRequest
-from mesh.acl.rights import Access, Rights
+from mesh.acl.rights import Access, AclAuthorizer
 from mesh.model.acl import Resource
 
 Where = Literal["servers", "agent", "handler", "local handler"]
@@ -84,18 +84,18 @@ class Precheck(NamedTuple):
     """
 
     resources: tuple[Resource, ...]
-    deny: Callable[[Rights, ApiRequest], None]
+    deny: Callable[[AclAuthorizer, ApiRequest], None]
     access: Access = "write"
 
     @classmethod
     def named(cls, resource: Resource, field: str) -> "Precheck":
         """Return the precheck for a write to the object that the body's `field` names."""
-        return cls((resource,), lambda rights, request: rights.require(resource, "write", peek(request, field)))
+        return cls((resource,), lambda authorizer, request: authorizer.require(resource, "write", peek(request, field)))
 
     @classmethod
     def unnamed(cls, resource: Resource, access: Access = "write") -> "Precheck":
         """Return the precheck for a permission that takes no name."""
-        return cls((resource,), lambda rights, _: rights.require(resource, access), access)
+        return cls((resource,), lambda authorizer, _: authorizer.require(resource, access), access)
 
     @classmethod
     def any_of(cls, *resources: Resource) -> "Precheck":

@@ -108,8 +108,8 @@ MESSAGES: Codec[Message] = Codec(Message)
 
 def send(sock: socket.socket, message: Message, descriptors: Sequence[int] = ()) -> None:
     """Send a message with copies of the descriptors. Raises OSError, such as BlockingIOError for a full queue."""
-    rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
-    sock.sendmsg([MESSAGES.encode(message)], rights, socket.MSG_NOSIGNAL)
+    authorizer = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
+    sock.sendmsg([MESSAGES.encode(message)], authorizer, socket.MSG_NOSIGNAL)
 
 
 def receive(sock: socket.socket) -> tuple[Message, list[int]]:

@@ -151,11 +151,11 @@ class ResultReceiver:
     def _shared(
         self,
         query: ReadQuery[object],
-        speaker: Principal,
+        principal: Principal,
         first: ReadResponse,
         send: Callable[[Part], Awaitable[bytes]],
     ) -> Awaitable[Any]:
-        key = (encode(query), first.value) if first.rest is None else (first.rest, speaker)
+        key = (encode(query), first.value) if first.rest is None else (first.rest, principal)
         return self._values.result(key, lambda: _received(result_codec(query), first, send))
 
 

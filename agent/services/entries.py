@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.services.local_files import StoredService
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.tenants import UNLIMITED, Grant, Tenant
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
@@ -36,9 +36,9 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 
     stored: StoredService
     source: Source
-    rights: Rights | None = None
+    rights: AclAuthorizer | None = None
 
-    def granted(self, grant: Grant, rights: Rights | None = None) -> "ServiceEntry":
+    def granted(self, grant: Grant, rights: AclAuthorizer | None = None) -> "ServiceEntry":
         """Return a copy of this entry that records the permissions of the ACL token that registered the service.
 
         `grant` is the summary of the token's host-level permissions, which is stored on disk. `rights`, if given, is

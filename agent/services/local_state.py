@@ -31,7 +31,7 @@ from agent.services.sidecar_ports import SidecarPorts
 from agent.services.stored_upgrade import migrate
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.tenants import UNLIMITED, Tenant, Tenants, separate_key
 from mesh.errors import Code, InvalidRequest, LimitExceeded, NotFound, Refused
 from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
@@ -299,7 +299,7 @@ class LocalState:
         source: Source = "api",
         replace_checks: bool = False,
         token: str = "",
-        rights: Rights = ALL_RIGHTS,
+        rights: AclAuthorizer = ALLOW_ALL,
         gateway_token: str = "",
     ) -> None:
         """Register or update a service with its checks and sidecar.
@@ -425,7 +425,7 @@ class LocalState:
     # -- checks
 
     async def add_check(
-        self, definition: CheckDefinition, *, source: Source = "api", rights: Rights = ALL_RIGHTS
+        self, definition: CheckDefinition, *, source: Source = "api", rights: AclAuthorizer = ALLOW_ALL
     ) -> None:
         """Register or update a check separately from its service. An existing check keeps its status by default.
 

@@ -17,7 +17,7 @@ import trio
 from agent.services.local_files import FileChange, LocalFiles
 from agent.services.local_state import LocalState, unknown_service
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.tenants import owner_of
 from mesh.errors import InvalidRequest, PermissionDenied, StorageFailed
 from mesh.model.catalog import SIDECAR_KIND, Service
@@ -92,7 +92,7 @@ class ProxyOwners:
             _LOG.error("the file %s is invalid, so %s: %s", path, if_invalid, error)
             return None
 
-    async def assign(self, proxy_id: str, owner: Owner, rights: Rights, token: str) -> bool:
+    async def assign(self, proxy_id: str, owner: Owner, rights: AclAuthorizer, token: str) -> bool:
         """Take a proxy over from the workers, or give it back. `token` is the secret of the caller's ACL token.
 
         Return whether the owner has changed. Raises NotFound, PermissionDenied, InvalidRequest or StorageFailed.
@@ -126,12 +126,12 @@ class ProxyOwners:
         _LOG.info("the owner of the proxy %s is now: %s", service.service_id, owner)
         return True
 
-    def _require_keys(self, service: Service, rights: Rights, token: str) -> None:
+    def _require_keys(self, service: Service, authorizer: AclAuthorizer, token: str) -> None:
         """Deny a takeover that would reveal keys which the agent obtained with the permissions of another token."""
         tenant = self._state.tenants.get(fold(service.service_id))
         if service.kind == SIDECAR_KIND and not (tenant and tenant.has_namespace):
             return
-        if not rights.allows_all("service", "write") and not self._state.is_registrant(service.service_id, token):
+        if not authorizer.allows_all("service", "write") and not self._state.is_registrant(service.service_id, token):
             raise PermissionDenied(
                 f"Permission denied: to take over {service.service_id}, use the token that registered it, or one with "
                 "service:write on all services"

@@ -12,8 +12,8 @@ from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.acl import answers, commands, selectors, sliced_answers
 from mesh.acl.admission import admitted
-from mesh.acl.agents import agent_rights, unenforced_agent_authorizer
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.agents import agent_authorizer, unenforced_agent_authorizer
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import UNKNOWN, Recording, Usage
 from mesh.errors import UnknownToken
 from mesh.gateways.resource_access import require_redirects, without_resources
@@ -56,17 +56,17 @@ class AuthorizerLookup:
         self.default_token = default_token
         self.usage = usage
 
-    def known(self, speaker: Principal) -> Rights | None:
+    def known(self, speaker: Principal) -> AclAuthorizer | None:
         """Return the permissions of the caller `speaker`, or None if a server must be queried for them."""
         mode = self._resolver.mode
         if mode == "off" or speaker == OWN:
-            return ALL_RIGHTS
+            return ALLOW_ALL
         if speaker.token is None:
-            return (unenforced_agent_authorizer if mode == "warn" else agent_rights)(speaker.agent)
+            return (unenforced_agent_authorizer if mode == "warn" else agent_authorizer)(speaker.agent)
         found = self._resolver.known(speaker.token)
         return self.usage.recording(found) if found is not None and mode == "warn" else found
 
-    async def rights(self, speaker: Principal) -> Rights:
+    async def rights(self, speaker: Principal) -> AclAuthorizer:
         """Return the permissions of the caller `speaker`, querying a server if necessary.
 
         Raises UnknownToken if ACLs are enforced and the token does not exist, and an RPC error if the lookup fails.
@@ -76,15 +76,15 @@ class AuthorizerLookup:
             return found
         assert speaker.token is not None, "permissions of a principal without a token are always known"
         try:
-            rights = await self._resolver.rights(speaker.token)
+            authorizer = await self._resolver.rights(speaker.token)
         except UnknownToken:
             if self._resolver.mode == "deny":
                 raise
-            rights = _UNKNOWN
-        return self.usage.recording(rights) if self._resolver.mode == "warn" else rights
+            authorizer = _UNKNOWN
+        return self.usage.recording(authorizer) if self._resolver.mode == "warn" else authorizer
 
 
-_UNKNOWN: Final = Rights((), accessor=UNKNOWN)
+_UNKNOWN: Final = AclAuthorizer((), accessor=UNKNOWN)
 
 
 class Guard:
@@ -99,7 +99,7 @@ class Guard:
         self._store = store
         self.default_token = judge.default_token
         self._lookup = judge
-        self._seen: dict[tuple[int, int], tuple[object, Rights, object]] = {}
+        self._seen: dict[tuple[int, int], tuple[object, AclAuthorizer, object]] = {}
         self._shared: SharedWork[tuple[Any, bool]] = SharedWork()
 
     @property
@@ -120,30 +120,30 @@ class Guard:
         token = self._store.acl.token_of(speaker.token) if speaker.token else None
         return token is not None and token.is_local
 
-    def known(self, speaker: Principal, asked: object) -> Rights | None:
+    def known(self, speaker: Principal, asked: object) -> AclAuthorizer | None:
         """Return the permissions of the caller `speaker` for the request `asked`, or None if a server must be queried.
 
         Requests that need no permissions, such as reading the CA roots or the leader's address, are allowed even with
         an unknown token.
         """
-        rights = self._lookup.known(speaker)
-        return ALL_RIGHTS if rights is None and type(asked) in OPEN else rights
+        authorizer = self._lookup.known(speaker)
+        return ALLOW_ALL if authorizer is None and type(asked) in OPEN else authorizer
 
-    async def rights(self, speaker: Principal, asked: object) -> Rights:
+    async def rights(self, speaker: Principal, asked: object) -> AclAuthorizer:
         """Return the permissions of the caller `speaker` for the request `asked`, querying a server if necessary.
 
         Raises UnknownToken if the token does not exist, and an RPC error if the lookup fails.
         """
-        rights = self.known(speaker, asked)
-        return await self._lookup.rights(speaker) if rights is None else rights
+        authorizer = self.known(speaker, asked)
+        return await self._lookup.rights(speaker) if authorizer is None else authorizer
 
-    def refusal(self, rights: Rights, command: Command) -> CommandResult | None:
+    def refusal(self, rights: AclAuthorizer, command: Command) -> CommandResult | None:
         """Check a write command against the caller's permissions, and return None if it is allowed.
 
         If the command is a transaction with denied operations, return a failed transaction result that lists them. For
         any other denied command, raise PermissionDenied.
         """
-        if rights is ALL_RIGHTS:
+        if rights is ALLOW_ALL:
             return None
         if isinstance(command, Transaction):
             denied = commands.denied_operations(self._store, rights, command.operations)
@@ -155,7 +155,7 @@ class Guard:
             require_redirects(self._store.config.rows, rights, (command.entry,))
         return None
 
-    def admit(self, rights: Rights, command: Command) -> Command | CommandResult:
+    def admit(self, rights: AclAuthorizer, command: Command) -> Command | CommandResult:
         """Authorize a write and return the command to append to the Raft log. Raises PermissionDenied if it is denied.
 
         If nothing should be appended, as for a transaction with denied operations, return the result to send to the
@@ -163,35 +163,35 @@ class Guard:
         """
         return self.refusal(rights, command) or admitted(self._store, rights, command)
 
-    def seen_of_result(self, rights: Rights, result: CommandResult) -> CommandResult:
+    def seen_of_result(self, rights: AclAuthorizer, result: CommandResult) -> CommandResult:
         """Remove the data that the caller may not read from a transaction's result."""
-        if rights is ALL_RIGHTS or not isinstance(result, Applied) or result.transaction is None:
+        if rights is ALLOW_ALL or not isinstance(result, Applied) or result.transaction is None:
             return result
         return Applied(result.index, result.ok, answers.seen_of_transaction(rights, result.transaction))
 
-    def require_call(self, rights: Rights, call: Call[Any]) -> None:
+    def require_call(self, rights: AclAuthorizer, call: Call[Any]) -> None:
         """Raise PermissionDenied unless the caller may make this RPC call."""
-        if rights is not ALL_RIGHTS:
+        if rights is not ALLOW_ALL:
             permissions.require_call(self._store, rights, call)
 
-    def require_read(self, rights: Rights, query: ReadQuery[object]) -> None:
+    def require_read(self, rights: AclAuthorizer, query: ReadQuery[object]) -> None:
         """Raise PermissionDenied if the caller may not run this query, whatever its result would be."""
-        if rights is not ALL_RIGHTS:
+        if rights is not ALLOW_ALL:
             self._require_read(rights, query)
 
-    def _require_read(self, rights: Rights, query: ReadQuery[object]) -> None:
+    def _require_read(self, authorizer: AclAuthorizer, query: ReadQuery[object]) -> None:
         if self._key_lists and isinstance(query, ListKv | ListKvKeys):
-            rights.require("key", "list", query.prefix)
-        answers.require_read(rights, query)
+            authorizer.require("key", "list", query.prefix)
+        answers.require_read(authorizer, query)
 
     def seen(
-        self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the query result `answer` without the items that the caller's permissions do not allow it to read.
 
         Raises PermissionDenied if the caller may not run the query at all.
         """
-        if rights is ALL_RIGHTS:
+        if rights is ALLOW_ALL:
             return answer
         value: Any = answer.value
         if isinstance(query, ListServices) and selectors.selects_by_hidden_nodes(rights, query):
@@ -207,12 +207,14 @@ class Guard:
             is_less = self._visible(rights, whole, rows) is not rows
         return _reduced(answer, kept, is_less=is_less)
 
-    def is_slow(self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bool:
+    def is_slow(
+        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+    ) -> bool:
         """Return True if `seen` would take too long for the event loop, so that `seen_in_slices` must be used."""
-        return rights is not ALL_RIGHTS and sliced_answers.is_large(self._store, rights, query, answer.value)
+        return rights is not ALLOW_ALL and sliced_answers.is_large(self._store, rights, query, answer.value)
 
     async def seen_in_slices(
-        self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the result of `seen`. A large result is filtered in slices, once for all callers with these rights."""
         if not self.is_slow(rights, query, answer):
@@ -227,7 +229,7 @@ class Guard:
         return _reduced(answer, kept, is_less=is_less)
 
     def seen_in_steps(
-        self, rights: Rights, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> Sliced[IndexedResult[QueryResultT]]:
         """Return the result of `seen`, in steps if it is large, for a caller that is itself a sliced computation."""
         if not self.is_slow(rights, query, answer):
@@ -236,20 +238,20 @@ class Guard:
         kept, is_less = yield from sliced_answers.seen(self._store, rights, query, answer.value)
         return _reduced(answer, kept, is_less=is_less)
 
-    def _visible(self, rights: Rights, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
+    def _visible(self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
         """Return the part of the query result `value` that the caller may read.
 
         If nothing is filtered out, `value` itself is returned rather than a copy.
         """
         if not isinstance(query, _KEPT_BY_STATE):
-            self._require_read(rights, query)
-            return answers.seen(self._store, rights, query, value)
-        key = id(value), id(rights)
+            self._require_read(authorizer, query)
+            return answers.seen(self._store, authorizer, query, value)
+        key = id(value), id(authorizer)
         known = self._seen.get(key)
-        if known is None or known[0] is not value or known[1] is not rights:
+        if known is None or known[0] is not value or known[1] is not authorizer:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            known = self._seen[key] = (value, rights, answers.seen(self._store, rights, query, value))
+            known = self._seen[key] = (value, authorizer, answers.seen(self._store, authorizer, query, value))
         return cast(QueryResultT, known[2])
 
 

@@ -13,7 +13,7 @@ import trio
 from agent.rpc.calls import Principal
 from agent.state.guard import AuthorizerLookup
 from agent.system.turn import Turn
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import MeshError, UnknownToken
 
 LOOKUPS_MAX = 32  # tokens that are resolved by RPC concurrently after a change
@@ -33,13 +33,13 @@ class Grant(NamedTuple):
     """
 
     secret: str
-    rights: Rights | None
+    rights: AclAuthorizer | None
     failure: MeshError | None = None
 
     def __repr__(self) -> str:
         return f"Grant(rights={self.rights!r})"
 
-    def require(self) -> Rights:
+    def require(self) -> AclAuthorizer:
         """Return the token's permissions. If the token could not be resolved, raise that error (e.g. UnknownToken)."""
         if self.rights is None:
             raise self.failure or UnknownToken()
@@ -114,8 +114,8 @@ class OpenRequests:
 
     def _known(self, token: Token) -> Grant | None:
         secret = self._secret(token)
-        rights = self._lookup.known(Principal(secret))
-        return None if rights is None else Grant(secret, rights)
+        authorizer = self._lookup.known(Principal(secret))
+        return None if authorizer is None else Grant(secret, authorizer)
 
     async def grant(self, token: Token) -> Grant:
         """Look up the ACL token's current permissions, querying a server if this agent has not cached them."""

@@ -17,7 +17,7 @@ from agent.system.loop_load import LoopLoad
 from agent.system.slices import measured
 from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, ELSEWHERE
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import OverBudget
 from mesh.overload import COSTLY_S, FREE, Budgets, Read, Reader, Verdict
 
@@ -47,7 +47,9 @@ class Attempt(NamedTuple):
 class OverloadProtection:
     """An agent's admission of its callers' reads. Writes and the agents' own reads do not pass through it."""
 
-    def __init__(self, mode: LimitMode, metrics: Metrics, rights_of: Callable[[Principal], Rights | None]) -> None:
+    def __init__(
+        self, mode: LimitMode, metrics: Metrics, rights_of: Callable[[Principal], AclAuthorizer | None]
+    ) -> None:
         """Create the protection. `rights_of` returns a caller's permissions if they are known without an RPC."""
         self.mode = mode
         self.budgets = Budgets()
@@ -55,7 +57,7 @@ class OverloadProtection:
         """True if a read could be rejected. While it is false, cheap reads may bypass this object."""
         self._slots = ReadSlots()
         self._metrics = metrics
-        self._rights_of = rights_of
+        self._authorizer_of = rights_of
         self._repeats = RepeatedLog(_LOG)
         self._labelled: set[tuple[Reader, str]] = set()
         self._throttled: dict[tuple[Reader, str], tuple[int, float]] = {}  # count and latest time, oldest first
@@ -111,14 +113,14 @@ class OverloadProtection:
 
     async def serve(self, call: ReadCall, read: Callable[[], Awaitable[bytes]]) -> bytes:
         """Admit another agent's read, run it with the function `read`, and return its response. Raises OverBudget."""
-        speaker = call.asker
-        if speaker.token is None:
+        principal = call.asker
+        if principal.token is None:
             return await read()
-        origin = speaker.origin or Origin()
+        origin = principal.origin or Origin()
         # Prefer the name in the calling agent's certificate. Only a server forwards for other agents.
-        node = origin.node if speaker.agent in ("", ANY_NODE, ELSEWHERE) and origin.node else speaker.agent
+        node = origin.node if principal.agent in ("", ANY_NODE, ELSEWHERE) and origin.node else principal.agent
         origin = replace(origin, node=node, request=origin.request or type(call.query).__name__)
-        attempt = Attempt(speaker.token, origin, hash(repr(call.query)))
+        attempt = Attempt(principal.token, origin, hash(repr(call.query)))
         if call.part is not None and call.part.result_id:
             return await self._serve_later_part(attempt, read)
         verdict = self.admit(attempt)
@@ -150,11 +152,11 @@ class OverloadProtection:
 
         The accessor ID identifies the token. Without ACLs it is empty, so made-up tokens do not get new budgets.
         """
-        rights = self._rights_of(Principal(attempt.token))
-        if rights is None:
+        authorizer = self._authorizer_of(Principal(attempt.token))
+        if authorizer is None:
             return None
         origin = attempt.origin
-        reader = Reader(rights.accessor, origin.node[:NAME_CHARS_MAX], origin.address[:NAME_CHARS_MAX])
+        reader = Reader(authorizer.accessor, origin.node[:NAME_CHARS_MAX], origin.address[:NAME_CHARS_MAX])
         return Read(reader, origin.request[:NAME_CHARS_MAX], attempt.target)
 
     def _report(self, read: Read) -> None:

@@ -55,10 +55,10 @@ from agent.rpc.calls import (
     UsageReportCall,
     WantImportsCall,
 )
-from mesh.acl.agents import AgentRights
+from mesh.acl.agents import AgentAuthorizer
 from mesh.acl.commands import require_identity, require_session
 from mesh.acl.identities import require_namespace
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.ca.authority import requested_identity
 from mesh.errors import PermissionDenied
 from mesh.model.agent_tls import AgentTls
@@ -67,7 +67,7 @@ from mesh.names import ServiceRef
 from mesh.state.store import Store
 
 
-def require_call(store: Store, rights: Rights, call: Call[Any]) -> None:
+def require_call(store: Store, rights: AclAuthorizer, call: Call[Any]) -> None:
     """Raise PermissionDenied unless the caller may make this RPC call.
 
     Queries and write commands for the replicated state are not checked here, but in `agent.state.guard`.
@@ -75,78 +75,80 @@ def require_call(store: Store, rights: Rights, call: Call[Any]) -> None:
     _RULES[type(call)](store, rights, call)
 
 
-def _anybody(_: Store, __: Rights, ___: object) -> None:
+def _anybody(_: Store, __: AclAuthorizer, ___: object) -> None:
     pass
 
 
-def _agent(_: Store, rights: Rights, call: Call[object]) -> None:
-    if not isinstance(rights, AgentRights):
+def _agent(_: Store, authorizer: AclAuthorizer, call: Call[object]) -> None:
+    if not isinstance(authorizer, AgentAuthorizer):
         raise PermissionDenied(
             f"Permission denied: only agents may send the internal RPC request {type(call).__name__}"
         )
 
 
-def _leaf(store: Store, rights: Rights, call: SignLeafCall) -> None:
+def _leaf(store: Store, authorizer: AclAuthorizer, call: SignLeafCall) -> None:
     identity, _ = requested_identity(call.csr_der)
-    require_identity(store, rights, identity)
-    require_namespace(rights, ServiceRef(identity.service or "", call.namespace, service_account=call.service_account))
+    require_identity(store, authorizer, identity)
+    require_namespace(
+        authorizer, ServiceRef(identity.service or "", call.namespace, service_account=call.service_account)
+    )
 
 
-def _ca(_: Store, rights: Rights, call: ConfigureCaCall) -> None:
-    rights.require("operator", "write")
+def _ca(_: Store, authorizer: AclAuthorizer, call: ConfigureCaCall) -> None:
+    authorizer.require("operator", "write")
     if call.config.settings.get("PrivateKey", "") not in ("", OWN_KEY):
-        rights.require("acl", "write")  # the holder of the CA's key can sign a certificate for any service
+        authorizer.require("acl", "write")  # the holder of the CA's key can sign a certificate for any service
 
 
-def _gateway_token(_: Store, rights: Rights, call: GatewayTokenCall) -> None:
-    rights.require("service", "write", call.scope.service)
+def _gateway_token(_: Store, authorizer: AclAuthorizer, call: GatewayTokenCall) -> None:
+    authorizer.require("service", "write", call.scope.service)
 
 
-def _session(store: Store, rights: Rights, call: RenewSessionCall) -> None:
-    require_session(store, rights, call.session_id)
+def _session(store: Store, authorizer: AclAuthorizer, call: RenewSessionCall) -> None:
+    require_session(store, authorizer, call.session_id)
 
 
-def _edges(_: Store, rights: Rights, call: EdgesGatherCall) -> None:
-    if not rights.allows_all("service", "read"):
-        raise rights.denial("service", "read", "")
-    if call.tap is not None and not rights.allows_all("agent", "write"):  # as for a tap on a single agent
-        raise rights.denial("agent", "write", "")
+def _edges(_: Store, authorizer: AclAuthorizer, call: EdgesGatherCall) -> None:
+    if not authorizer.allows_all("service", "read"):
+        raise authorizer.denial("service", "read", "")
+    if call.tap is not None and not authorizer.allows_all("agent", "write"):  # as for a tap on a single agent
+        raise authorizer.denial("agent", "write", "")
 
 
-def _operator(_: Store, rights: Rights, call: OperatorCall) -> None:
-    rights.require("operator", "read" if isinstance(call.action, ListServers) else "write")
+def _operator(_: Store, authorizer: AclAuthorizer, call: OperatorCall) -> None:
+    authorizer.require("operator", "read" if isinstance(call.action, ListServers) else "write")
 
 
-def _operator_write(_: Store, rights: Rights, __: object) -> None:
-    rights.require("operator", "write")
+def _operator_write(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("operator", "write")
 
 
-def _peering(_: Store, rights: Rights, call: object) -> None:
-    rights.require("peering", "read" if isinstance(call, StreamTimesCall) else "write")
+def _peering(_: Store, authorizer: AclAuthorizer, call: object) -> None:
+    authorizer.require("peering", "read" if isinstance(call, StreamTimesCall) else "write")
 
 
-def _diagnostics(_: Store, rights: Rights, __: object) -> None:
-    rights.require("operator", "read")
+def _diagnostics(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("operator", "read")
 
 
-def _replication(_: Store, rights: Rights, call: ReplicationCall) -> None:
+def _replication(_: Store, authorizer: AclAuthorizer, call: ReplicationCall) -> None:
     if call.action == "brief":
         return  # less than the status of ACL replication, which is public too
     is_resume = call.action in ("preview-resume", "resume")
     is_change = is_resume or call.action in ("enable", "disable")
-    rights.require("operator", "write" if is_change or call.action == "preview" else "read")
+    authorizer.require("operator", "write" if is_change or call.action == "preview" else "read")
     if is_change:  # it decides who writes every config entry and intention
-        rights.require("mesh", "write")
-        if not rights.allows_all("intention", "write"):
-            raise rights.denial("intention", "write", "")
+        authorizer.require("mesh", "write")
+        if not authorizer.allows_all("intention", "write"):
+            raise authorizer.denial("intention", "write", "")
     if is_resume:
-        rights.require("acl", "write")
+        authorizer.require("acl", "write")
 
 
-def _agent_tls(store: Store, rights: Rights, call: AgentTlsCall) -> None:
-    rights.require("operator", "read" if isinstance(call.action, ShowAgentTls) else "write")
+def _agent_tls(store: Store, authorizer: AclAuthorizer, call: AgentTlsCall) -> None:
+    authorizer.require("operator", "read" if isinstance(call.action, ShowAgentTls) else "write")
     if _exposes_secrets(store.agent_tls, call.action):
-        rights.require("acl", "write")
+        authorizer.require("acl", "write")
 
 
 def _exposes_secrets(state: AgentTls, action: AgentTlsAction) -> bool:
@@ -163,23 +165,23 @@ def _exposes_secrets(state: AgentTls, action: AgentTlsAction) -> bool:
     return False
 
 
-def _usage(_: Store, rights: Rights, __: object) -> None:
-    rights.require("acl", "read")
+def _usage(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("acl", "read")
 
 
-def _archive(_: Store, rights: Rights, __: object) -> None:
-    rights.require("acl", "write")
+def _archive(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("acl", "write")
 
 
-def _event(_: Store, rights: Rights, call: EventCall) -> None:
-    rights.require("event", "write", call.name)
+def _event(_: Store, authorizer: AclAuthorizer, call: EventCall) -> None:
+    authorizer.require("event", "write", call.name)
 
 
-def _keyring(_: Store, rights: Rights, call: KeyringCall) -> None:
-    rights.require("keyring", "read" if call.action == "list-keys" else "write")
+def _keyring(_: Store, authorizer: AclAuthorizer, call: KeyringCall) -> None:
+    authorizer.require("keyring", "read" if call.action == "list-keys" else "write")
 
 
-_RULES: Final[Mapping[type[object], Callable[[Store, Rights, Any], None]]] = {
+_RULES: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any], None]]] = {
     AclCopyCall: _anybody,
     AclNewsCall: _agent,  # agents may read all ACL data except secrets
     AgentTlsCall: _agent_tls,

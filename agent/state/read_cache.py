@@ -14,7 +14,7 @@ from agent.state.follow import follow
 from agent.state.guard import Guard
 from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.selectors import selects_by_hidden_nodes
 from mesh.errors import MeshError
 from mesh.model.query import GetAclMode, IndexedResult, QueryResultT, ReadOptions, ReadQuery
@@ -96,17 +96,19 @@ class ReadCache:
         """
         if self._guard is None:
             return await self._read(query, options, datacenter)
-        rights = (
-            None if await self._is_authorized_remotely(datacenter) else await self._rights(self._guard, token, query)
+        authorizer = (
+            None
+            if await self._is_authorized_remotely(datacenter)
+            else await self._authorizer(self._guard, token, query)
         )
-        if rights is None or selects_by_hidden_nodes(rights, query):  # only servers can filter the answer
+        if authorizer is None or selects_by_hidden_nodes(authorizer, query):  # only servers can filter the answer
             servers = self._backend.on_behalf(token).in_datacenter(datacenter)
             return await servers.read(query, options), CacheUse(is_hit=False)
-        self._guard.require_read(rights, query)  # before an entry is made
+        self._guard.require_read(authorizer, query)  # before an entry is made
         result, use = await self._read(query, options, datacenter)
         if options.min_index and await self._is_authorized_remotely(datacenter):  # since the wait began
             return await self.read(query, replace(options, min_index=0), datacenter=datacenter, token=token)
-        return await self._guard.seen_in_slices(await self._rights(self._guard, token, query), query, result), use
+        return await self._guard.seen_in_slices(await self._authorizer(self._guard, token, query), query, result), use
 
     async def read_as_agent(self, query: ReadQuery[QueryResultT], *, datacenter: str) -> QueryResultT:
         """Return a query's cached result without ACL filtering.
@@ -117,7 +119,7 @@ class ReadCache:
         return result.value
 
     @staticmethod
-    def _rights(guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[Rights]:
+    def _authorizer(guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[AclAuthorizer]:
         return guard.rights(Principal(token or guard.default_token()), query)
 
     async def _is_authorized_remotely(self, datacenter: str) -> bool:

@@ -19,7 +19,7 @@ from agent.sidecars.external_proxies import ExternalProxies
 from agent.state.open_requests import Grant, OpenRequests
 from agent.xds.grpc import Call, GrpcError, Status
 from mesh.acl.identities import require_namespace
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.tenants import owner_of
 from mesh.ca.key_pairs import first_certificate
 from mesh.ca.subject import read_subject
@@ -48,10 +48,10 @@ class Access:
 
     async def first_message(self, call: Call) -> bytes:
         """Return the message that names the call's proxy. It is read only if the token may write to some service."""
-        rights = (await self._requests.grant(_token(call))).require()
+        authorizer = (await self._requests.grant(_token(call))).require()
         # In warn mode this check would be recorded, and `mesh acl suggest` would propose access to all services.
-        if rights is rights.actual and not rights.allows_any("service", "write"):
-            holder = f"token with AccessorID '{rights.accessor}'" if rights.accessor else "anonymous token"
+        if authorizer is authorizer.actual and not authorizer.allows_any("service", "write"):
+            holder = f"token with AccessorID '{authorizer.accessor}'" if authorizer.accessor else "anonymous token"
             raise PermissionDenied(f"Permission denied: {holder} lacks permission 'service:write' on any service")
         with trio.move_on_after(FIRST_MESSAGE_S):
             message = await call.receive()
@@ -65,36 +65,36 @@ class Access:
         self._require(await self._requests.grant(_token(call)), registration)
 
     def _require(self, grant: Grant, registration: Service) -> None:
-        rights, proxy_id = grant.require(), registration.service_id
-        rights.require("service", "write", owner_of(registration))
+        authorizer, proxy_id = grant.require(), registration.service_id
+        authorizer.require("service", "write", owner_of(registration))
         if self._state.is_registrant(proxy_id, grant.secret):
             return
         current = self._state.service(proxy_id) or registration
-        require_namespace(rights, declared_identity(owner_of(current), current.meta))
-        self._require_secrets(rights, current)
+        require_namespace(authorizer, declared_identity(owner_of(current), current.meta))
+        self._require_secrets(authorizer, current)
         proxy = self._external.get(proxy_id)
         for listener in proxy.sidecar.gateway if proxy else ():
             for chain in listener.chains:
                 if chain.identity is not None:
-                    rights.require("service", "write", chain.identity.service)
+                    authorizer.require("service", "write", chain.identity.service)
 
-    def _require_secrets(self, rights: Rights, registration: Service) -> None:
+    def _require_secrets(self, authorizer: AclAuthorizer, registration: Service) -> None:
         for ref, credential in self._credentials.of(registration.service_id).items():
             if ref.kind == "Secret" and credential.key_pem:
-                require_key_permission(rights, registration, ref)
+                require_key_permission(authorizer, registration, ref)
 
     async def require_keys(
         self, call: Call, registration: Service, sidecar: SidecarConfig, key_pairs: Mapping[str, str]
     ) -> None:
         """Raise an error unless the call may receive these private keys, each given with its certificate chain."""
         grant = await self._requests.grant(_token(call))
-        rights, stored = grant.require(), self._credentials.of(sidecar.proxy_id)
+        authorizer, stored = grant.require(), self._credentials.of(sidecar.proxy_id)
         if grant.secret != self._credentials.token_of(sidecar.proxy_id):
-            self._require_secrets(rights, self._state.service(sidecar.proxy_id) or registration)
+            self._require_secrets(authorizer, self._state.service(sidecar.proxy_id) or registration)
         for use in self._credentials.loaded_keys(sidecar.proxy_id):  # the agent may have obtained them for its workers
-            require_file_key(rights, use.ref, use.rule.to_receive)
+            require_file_key(authorizer, use.ref, use.rule.to_receive)
         for key in key_pairs.keys() - {one.key_pem for one in stored.values()}:
-            require_leaf(rights, key_pairs[key], sidecar.trust_domain)
+            require_leaf(authorizer, key_pairs[key], sidecar.trust_domain)
 
     @asynccontextmanager
     async def authorized(self, call: Call, node_id: str) -> AsyncIterator[Service]:
@@ -122,7 +122,7 @@ class Access:
             raise denials[0]
 
 
-def require_leaf(rights: Rights, chain_pem: str, trust_domain: str) -> None:
+def require_leaf(rights: AclAuthorizer, chain_pem: str, trust_domain: str) -> None:
     """Raise an error unless the chain is that of a service's leaf which the CA would issue for these permissions."""
     workload = _workload_of(chain_pem, trust_domain)
     if workload is None:

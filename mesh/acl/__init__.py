@@ -1,5 +1,5 @@
 """ACL rules, built-in policies, and the authorization of reads and writes.
 
-`rights.Rights` is the authorizer: the immutable permissions of one token. It is built once per token, and is consulted
+`rights.AclAuthorizer` holds the immutable permissions of one token. It is built once per token, and is consulted
 for each request and for each item of a response.
 """

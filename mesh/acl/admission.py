@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from mesh.acl.entries import governed_destination
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.catalog import MESH_GATEWAY_KIND
@@ -15,14 +15,14 @@ from mesh.state.screening import result_without_log
 from mesh.state.store import Store
 
 
-def admitted(store: Store, rights: Rights, command: Command) -> Command | CommandResult:
+def admitted(store: Store, rights: AclAuthorizer, command: Command) -> Command | CommandResult:
     """Return the command to append to the Raft log for a write that has already been authorized.
 
     The command may be adjusted first: for example, a config entry write can become a check-and-set. If the write must
     not enter the log, for example because it is rejected in advance, return the result for the caller (a CommandResult)
     instead of a command.
     """
-    if isinstance(command, Transaction) and rights is not ALL_RIGHTS:
+    if isinstance(command, Transaction) and rights is not ALLOW_ALL:
         operations = with_hidden_keys_optional(rights, command.operations)
         command = command if operations is command.operations else Transaction(operations)
     command = _with_gateways_authorized(store, rights, command)
@@ -32,23 +32,23 @@ def admitted(store: Store, rights: Rights, command: Command) -> Command | Comman
     return _pinned(store, rights, command) if isinstance(command, ConfigEntrySet | ConfigEntryDelete) else command
 
 
-def _with_gateways_authorized(store: Store, rights: Rights, command: Command) -> Command:
+def _with_gateways_authorized(store: Store, authorizer: AclAuthorizer, command: Command) -> Command:
     """Mark the mesh gateways that a caller with mesh:write registers in the catalog.
 
     Agents, which always skip the node update, set the mark themselves: their own token did not register the gateway.
     """
     if isinstance(command, Register) and not command.skip_node_update:
         service = command.service
-        if service is not None and service.kind == MESH_GATEWAY_KIND and _may_authorize(store, rights):
+        if service is not None and service.kind == MESH_GATEWAY_KIND and _may_authorize(store, authorizer):
             return replace(command, service=with_authorization(service))
     operations = command.operations if isinstance(command, Transaction) else ()
-    if any(map(_has_gateway, operations)) and _may_authorize(store, rights):
+    if any(map(_has_gateway, operations)) and _may_authorize(store, authorizer):
         return Transaction(tuple(map(_authorized_operation, operations)))
     return command
 
 
-def _may_authorize(store: Store, rights: Rights) -> bool:
-    return knows(store.formats, "Proxy.authorized") and rights.allows("mesh", "write")
+def _may_authorize(store: Store, authorizer: AclAuthorizer) -> bool:
+    return knows(store.formats, "Proxy.authorized") and authorizer.allows("mesh", "write")
 
 
 def _has_gateway(operation: Operation) -> bool:
@@ -61,7 +61,7 @@ def _authorized_operation(operation: Operation) -> Operation:
     return operation
 
 
-def _pinned(store: Store, rights: Rights, command: ConfigEntrySet | ConfigEntryDelete) -> Command:
+def _pinned(store: Store, authorizer: AclAuthorizer, command: ConfigEntrySet | ConfigEntryDelete) -> Command:
     """Turn a config entry write into a check-and-set if its authorization depended on the stored entry.
 
     A caller without intention:write may keep audit mode on, but may not turn it on. Without the check-and-set, such a
@@ -71,7 +71,9 @@ def _pinned(store: Store, rights: Rights, command: ConfigEntrySet | ConfigEntryD
     destination = governed_destination(named.kind, named.name)
     if destination is None or command.cas_index is not None:
         return command
-    if isinstance(rights, Recording) or rights.allows("intention", "write", destination):  # warn mode would note it
+    if isinstance(authorizer, Recording) or authorizer.allows(
+        "intention", "write", destination
+    ):  # warn mode would note it
         return command
     stored = store.config.get(named.kind, named.name)
     return replace(command, cas_index=0 if stored is None else stored.modify_index)

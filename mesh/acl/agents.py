@@ -5,7 +5,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from mesh.acl.rights import Access, Rights
+from mesh.acl.rights import Access, AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.acl import Resource, Rule
 from mesh.names import fold
@@ -31,7 +31,7 @@ _READS: Final = (
 )
 
 
-class AgentRights(Rights):
+class AgentAuthorizer(AclAuthorizer):
     """The permissions of an agent that acts on its own behalf, without a token.
 
     The agent may also update and remove services that are already registered on its node.
@@ -80,7 +80,7 @@ class AgentRights(Rights):
         return self.node in (ANY_NODE, fold(node))
 
 
-class UnenforcedAgentAuthorizer(AgentRights):
+class UnenforcedAgentAuthorizer(AgentAuthorizer):
     """The permissions of an agent without a token while ACLs are in `warn` mode (recorded, but not enforced).
 
     The agent may do everything except acl:write, because a token created now would remain valid in `deny` mode.
@@ -90,22 +90,22 @@ class UnenforcedAgentAuthorizer(AgentRights):
 
     def __init__(self, node: str) -> None:
         """Create the permissions for the agent of `node`. The name is `*` if the agent presented no certificate."""
-        Rights.__init__(self, (_READ_ACL,), accessor=f"agent of node {node}", default="allow")
+        AclAuthorizer.__init__(self, (_READ_ACL,), accessor=f"agent of node {node}", default="allow")
         self.node = fold(node)
 
-    allows = Rights.allows
+    allows = AclAuthorizer.allows
 
 
 _AGENTS_CACHED: Final = 16_384  # a leader authorizes all agents in turn, so a smaller cache would never hit
-agent_rights = lru_cache(maxsize=_AGENTS_CACHED)(AgentRights)
+agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(AgentAuthorizer)
 unenforced_agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(UnenforcedAgentAuthorizer)
 
 
-def speaks_for(rights: Rights, node: str) -> bool:
+def speaks_for(rights: AclAuthorizer, node: str) -> bool:
     """Return whether the caller is the agent of `node`."""
-    return isinstance(rights, AgentRights) and rights.is_of(node)
+    return isinstance(rights, AgentAuthorizer) and rights.is_of(node)
 
 
-def may_be_server(rights: Rights) -> bool:
+def may_be_server(rights: AclAuthorizer) -> bool:
     """Return whether the caller could be a server, that is, an agent whose permissions are not tied to one node."""
-    return isinstance(rights, AgentRights) and rights.node == ANY_NODE
+    return isinstance(rights, AgentAuthorizer) and rights.node == ANY_NODE

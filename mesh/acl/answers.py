@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, cast
 from msgspec.structs import replace
 
 from mesh.acl import commands, entries
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.secrets import HIDDEN, hidden, shown_check
 from mesh.acl.transaction_reads import may_read_row, with_hidden_keys_optional
 from mesh.model.acl import AclRow
@@ -85,14 +85,14 @@ ONLY_SECRETS_HIDDEN: Final = (GetPreparedQuery, ListAcl, ResolvePreparedQuery)
 """The query types for which a changed result is not reported as filtered by ACLs."""
 
 
-def require_read(rights: Rights, query: ReadQuery[object]) -> None:
+def require_read(rights: AclAuthorizer, query: ReadQuery[object]) -> None:
     """Raise PermissionDenied if the caller may not run the query at all. Only the query's arguments are checked."""
     require = _QUERY_CHECKS.get(type(query))
     if require is not None:
         require(rights, query)
 
 
-def seen(store: Store, rights: Rights, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
+def seen(store: Store, rights: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
     """Return `value`, the result of `query`, without the data that the caller may not read.
 
     If nothing is hidden, return `value` itself. Raise PermissionDenied for a single intention or prepared query that
@@ -115,32 +115,34 @@ def _each(rows: tuple[RowT, ...], shown: Callable[[RowT], RowT]) -> tuple[RowT, 
 # -- the catalog
 
 
-def _sees_node(rights: Rights, node: Node) -> bool:
-    return rights.allows("node", "read", node.node)
+def _sees_node(authorizer: AclAuthorizer, node: Node) -> bool:
+    return authorizer.allows("node", "read", node.node)
 
 
-def _sees_instance(rights: Rights, row: ServiceNode | ServiceHealth) -> bool:
-    return rights.allows("service", "read", row.service.service) and rights.allows("node", "read", row.node.node)
+def _sees_instance(authorizer: AclAuthorizer, row: ServiceNode | ServiceHealth) -> bool:
+    return authorizer.allows("service", "read", row.service.service) and authorizer.allows(
+        "node", "read", row.node.node
+    )
 
 
-def _sees_check(rights: Rights, check: Check) -> bool:
-    if check.service_id and not rights.allows("service", "read", check.service_name):
+def _sees_check(authorizer: AclAuthorizer, check: Check) -> bool:
+    if check.service_id and not authorizer.allows("service", "read", check.service_name):
         return False
-    return rights.allows("node", "read", check.node)
+    return authorizer.allows("node", "read", check.node)
 
 
-def _nodes(_: Store, rights: Rights, __: object, rows: tuple[Node, ...]) -> object:
-    return _those(rows, lambda node: _sees_node(rights, node))
+def _nodes(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Node, ...]) -> object:
+    return _those(rows, lambda node: _sees_node(authorizer, node))
 
 
-def _services(_: Store, rights: Rights, __: object, tags: dict[str, tuple[str, ...]]) -> object:
+def _services(_: Store, rights: AclAuthorizer, __: object, tags: dict[str, tuple[str, ...]]) -> object:
     kept = {name: found for name, found in tags.items() if rights.allows("service", "read", name)}
     return tags if len(kept) == len(tags) else kept
 
 
 def _instances(
     _: Store,
-    rights: Rights,
+    authorizer: AclAuthorizer,
     query: ListServiceNodes | ListServiceHealth,
     rows: tuple[ServiceNode, ...] | tuple[ServiceHealth, ...],
 ) -> object:
@@ -148,76 +150,80 @@ def _instances(
 
     A query for Connect-capable instances returns nothing unless the caller may also read the requested service.
     """
-    if query.connect and not rights.allows("service", "read", query.service):
+    if query.connect and not authorizer.allows("service", "read", query.service):
         return ()
-    kept = _those(cast(tuple[ServiceNode | ServiceHealth, ...], rows), lambda row: _sees_instance(rights, row))
-    return _each(kept, lambda row: _instance_shown(rights, row))
+    kept = _those(cast(tuple[ServiceNode | ServiceHealth, ...], rows), lambda row: _sees_instance(authorizer, row))
+    return _each(kept, lambda row: _instance_shown(authorizer, row))
 
 
-def _instance_shown(rights: Rights, row: ServiceNode | ServiceHealth) -> ServiceNode | ServiceHealth:
+def _instance_shown(authorizer: AclAuthorizer, row: ServiceNode | ServiceHealth) -> ServiceNode | ServiceHealth:
     # Only checks that were written to the catalog directly have a definition.
     if not isinstance(row, ServiceHealth) or not any(check.definition for check in row.checks):
         return row
-    checks = _each(row.checks, lambda check: shown_check(rights, check))
+    checks = _each(row.checks, lambda check: shown_check(authorizer, check))
     return row if checks is row.checks else replace(row, checks=checks)
 
 
-def _checks_seen(rights: Rights, rows: tuple[Check, ...]) -> tuple[Check, ...]:
-    return _each(_those(rows, lambda check: _sees_check(rights, check)), lambda check: shown_check(rights, check))
+def _checks_seen(authorizer: AclAuthorizer, rows: tuple[Check, ...]) -> tuple[Check, ...]:
+    return _each(
+        _those(rows, lambda check: _sees_check(authorizer, check)), lambda check: shown_check(authorizer, check)
+    )
 
 
-def _services_seen(rights: Rights, rows: tuple[Service, ...]) -> tuple[Service, ...]:
-    return _those(rows, lambda service: rights.allows("service", "read", service.service))
+def _services_seen(authorizer: AclAuthorizer, rows: tuple[Service, ...]) -> tuple[Service, ...]:
+    return _those(rows, lambda service: authorizer.allows("service", "read", service.service))
 
 
-def _node_services(_: Store, rights: Rights, __: object, found: NodeServices | None) -> object:
-    if found is None or not _sees_node(rights, found.node):
+def _node_services(_: Store, authorizer: AclAuthorizer, __: object, found: NodeServices | None) -> object:
+    if found is None or not _sees_node(authorizer, found.node):
         return None
-    services = _services_seen(rights, found.services)
+    services = _services_seen(authorizer, found.services)
     return found if services is found.services else NodeServices(found.node, services)
 
 
-def _checks(_: Store, rights: Rights, __: object, rows: tuple[Check, ...]) -> object:
-    return _checks_seen(rights, rows)
+def _checks(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Check, ...]) -> object:
+    return _checks_seen(authorizer, rows)
 
 
-def _node_health(_: Store, rights: Rights, __: object, rows: tuple[NodeHealth, ...]) -> object:
+def _node_health(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[NodeHealth, ...]) -> object:
     kept = []
     for row in rows:
-        if _sees_node(rights, row.node):
-            services = _services_seen(rights, row.services)
-            checks = _checks_seen(rights, row.checks)
+        if _sees_node(authorizer, row.node):
+            services = _services_seen(authorizer, row.services)
+            checks = _checks_seen(authorizer, row.checks)
             is_whole = services is row.services and checks is row.checks
             kept.append(row if is_whole else NodeHealth(row.node, services, checks))
     is_whole = len(kept) == len(rows) and all(new is old for new, old in zip(kept, rows, strict=True))
     return rows if is_whole else tuple(kept)
 
 
-def _summary(store: Store, rights: Rights, __: object, whole: CatalogSummary) -> object:
-    if not rights.allows_all("node", "read"):  # hidden nodes must be left out of the totals
+def _summary(store: Store, authorizer: AclAuthorizer, __: object, whole: CatalogSummary) -> object:
+    if not authorizer.allows_all("node", "read"):  # hidden nodes must be left out of the totals
         health = queries.run(store, ListNodeHealth()).value
-        return catalog_summary(cast(tuple[NodeHealth, ...], _node_health(store, rights, None, health)))
-    services = _those(whole.services, lambda row: rights.allows("service", "read", row.name))
+        return catalog_summary(cast(tuple[NodeHealth, ...], _node_health(store, authorizer, None, health)))
+    services = _those(whole.services, lambda row: authorizer.allows("service", "read", row.name))
     return whole if services is whole.services else replace(whole, services=services)
 
 
-def _coordinates(_: Store, rights: Rights, __: object, rows: tuple[NodeCoordinate, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("node", "read", row.node))
+def _coordinates(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[NodeCoordinate, ...]) -> object:
+    return _those(rows, lambda row: authorizer.allows("node", "read", row.node))
 
 
-def _virtual_ips(_: Store, rights: Rights, __: object, rows: tuple[VirtualIp, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("service", "read", split_label(row.service)[0]))
+def _virtual_ips(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[VirtualIp, ...]) -> object:
+    return _those(rows, lambda row: authorizer.allows("service", "read", split_label(row.service)[0]))
 
 
-def _virtual_ip(_: Store, rights: Rights, __: object, row: VirtualIp | None) -> object:
-    return row if row is None or rights.allows("service", "read", split_label(row.service)[0]) else None
+def _virtual_ip(_: Store, authorizer: AclAuthorizer, __: object, row: VirtualIp | None) -> object:
+    return row if row is None or authorizer.allows("service", "read", split_label(row.service)[0]) else None
 
 
-def _address(_: Store, rights: Rights, __: object, holder: AddressHolder | None) -> object:
+def _address(_: Store, authorizer: AclAuthorizer, __: object, holder: AddressHolder | None) -> object:
     if holder is None:
         return None
     is_seen = (
-        rights.allows("node", "read", holder.node) if holder.node else rights.allows("service", "read", holder.service)
+        authorizer.allows("node", "read", holder.node)
+        if holder.node
+        else authorizer.allows("service", "read", holder.service)
     )
     return holder if is_seen else None
 
@@ -225,42 +231,42 @@ def _address(_: Store, rights: Rights, __: object, holder: AddressHolder | None)
 # -- keys and sessions
 
 
-def _authorize_key(rights: Rights, query: GetKv) -> None:
-    rights.require("key", "read", query.key)
+def _authorize_key(authorizer: AclAuthorizer, query: GetKv) -> None:
+    authorizer.require("key", "read", query.key)
 
 
-def may_read_tree(rights: Rights, prefix: str) -> bool:
+def may_read_tree(rights: AclAuthorizer, prefix: str) -> bool:
     """Return whether the keys under a prefix need no check each. In ACL `warn` mode, every check must be recorded."""
     return rights.actual is rights and rights.reads_tree(prefix)
 
 
-def _keys(_: Store, rights: Rights, __: object, rows: tuple[KvEntry | Lock, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("key", "read", row.key))
+def _keys(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[KvEntry | Lock, ...]) -> object:
+    return _those(rows, lambda row: authorizer.allows("key", "read", row.key))
 
 
-def _key_names(store: Store, rights: Rights, query: ListKvKeys, names: tuple[str, ...]) -> object:
+def _key_names(store: Store, authorizer: AclAuthorizer, query: ListKvKeys, names: tuple[str, ...]) -> object:
     """Return the KV key names that the caller may read.
 
     If the query has a separator, a name can stand for a folder. A folder is kept if any key under it is readable.
     """
-    if may_read_tree(rights, query.prefix):
+    if may_read_tree(authorizer, query.prefix):
         return names
     whole = names if not query.separator else queries.run(store, ListKvKeys(query.prefix)).value
-    kept = _those(whole, lambda name: rights.allows("key", "read", name))
+    kept = _those(whole, lambda name: authorizer.allows("key", "read", name))
     if kept is whole:
         return names
     return queries.cut(kept, query) if query.separator else kept
 
 
-def _session(_: Store, rights: Rights, __: object, row: Session | None) -> object:
-    return row if row is None or rights.allows("session", "read", row.node) else None
+def _session(_: Store, authorizer: AclAuthorizer, __: object, row: Session | None) -> object:
+    return row if row is None or authorizer.allows("session", "read", row.node) else None
 
 
-def _sessions(_: Store, rights: Rights, __: object, rows: tuple[Session, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("session", "read", row.node))
+def _sessions(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Session, ...]) -> object:
+    return _those(rows, lambda row: authorizer.allows("session", "read", row.node))
 
 
-def seen_of_transaction(rights: Rights, answer: TransactionAnswer) -> TransactionAnswer:
+def seen_of_transaction(rights: AclAuthorizer, answer: TransactionAnswer) -> TransactionAnswer:
     """Return a transaction's response without the keys, nodes, services and checks that the caller may not read."""
 
     def shown(row: ResultRow) -> ResultRow:
@@ -271,41 +277,44 @@ def seen_of_transaction(rights: Rights, answer: TransactionAnswer) -> Transactio
     return answer if rows is answer.rows else TransactionAnswer(rows, answer.errors)
 
 
-def _transaction(store: Store, rights: Rights, query: ReadTransaction, result: TransactionAnswer) -> object:
-    denied = commands.denied_operations(store, rights, query.operations)
+def _transaction(store: Store, authorizer: AclAuthorizer, query: ReadTransaction, result: TransactionAnswer) -> object:
+    denied = commands.denied_operations(store, authorizer, query.operations)
     if denied:
         return TransactionAnswer((), denied)
-    if result.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
+    if (
+        result.errors
+        and (operations := with_hidden_keys_optional(authorizer, query.operations)) is not query.operations
+    ):
         result = queries.run(store, ReadTransaction(operations)).value
-    return seen_of_transaction(rights, result)
+    return seen_of_transaction(authorizer, result)
 
 
 # -- intentions and entries
 
 
-def _sees_intention(rights: Rights, row: Intention) -> bool:
-    return rights.allows("intention", "read", row.destination) or rights.allows("intention", "read", row.source)
+def _sees_intention(authorizer: AclAuthorizer, row: Intention) -> bool:
+    return authorizer.allows("intention", "read", row.destination) or authorizer.allows("intention", "read", row.source)
 
 
-def _intentions(_: Store, rights: Rights, __: object, rows: tuple[Intention, ...]) -> object:
-    return _those(rows, lambda row: _sees_intention(rights, row))
+def _intentions(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Intention, ...]) -> object:
+    return _those(rows, lambda row: _sees_intention(authorizer, row))
 
 
-def _intention(_: Store, rights: Rights, __: object, row: Intention | None) -> object:
-    if row is not None and not _sees_intention(rights, row):
-        raise rights.denial("intention", "read", row.destination)
+def _intention(_: Store, authorizer: AclAuthorizer, __: object, row: Intention | None) -> object:
+    if row is not None and not _sees_intention(authorizer, row):
+        raise authorizer.denial("intention", "read", row.destination)
     return row
 
 
-def _authorize_match(rights: Rights, query: MatchIntentions) -> None:
-    rights.require("intention", "read", query.name)
+def _authorize_match(authorizer: AclAuthorizer, query: MatchIntentions) -> None:
+    authorizer.require("intention", "read", query.name)
 
 
-def _authorize_entry(rights: Rights, query: GetConfigEntry) -> None:
-    entries.require_read(rights, query.kind, query.name)
+def _authorize_entry(authorizer: AclAuthorizer, query: GetConfigEntry) -> None:
+    entries.require_read(authorizer, query.kind, query.name)
 
 
-def _entries(_: Store, rights: Rights, __: object, rows: tuple[ConfigEntry, ...]) -> object:
+def _entries(_: Store, rights: AclAuthorizer, __: object, rows: tuple[ConfigEntry, ...]) -> object:
     return _those(rows, lambda row: entries.may_read(rights, row.kind, row.name))
 
 
@@ -316,11 +325,11 @@ def _named(query: PreparedQuery) -> bool:
     return bool(query.name) or query.is_template
 
 
-def _without_secret(rights: Rights, query: PreparedQuery) -> PreparedQuery:
-    return replace(query, token=HIDDEN) if query.token and not rights.allows("acl", "write") else query
+def _without_secret(authorizer: AclAuthorizer, query: PreparedQuery) -> PreparedQuery:
+    return replace(query, token=HIDDEN) if query.token and not authorizer.allows("acl", "write") else query
 
 
-def _query(_: Store, rights: Rights, __: object, query: PreparedQuery | None) -> object:
+def _query(_: Store, authorizer: AclAuthorizer, __: object, query: PreparedQuery | None) -> object:
     """Return the prepared query, with its ACL token redacted unless the caller has acl:write.
 
     For a named query or a template, raise PermissionDenied unless the caller has query:read on its name. Any other
@@ -329,58 +338,58 @@ def _query(_: Store, rights: Rights, __: object, query: PreparedQuery | None) ->
     if query is None:
         return None
     if _named(query):
-        rights.require("query", "read", query.name)
-    return _without_secret(rights, query)
+        authorizer.require("query", "read", query.name)
+    return _without_secret(authorizer, query)
 
 
-def _queries(_: Store, rights: Rights, __: object, rows: tuple[PreparedQuery, ...]) -> object:
+def _queries(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[PreparedQuery, ...]) -> object:
     def is_seen(row: PreparedQuery) -> bool:
-        return rights.allows("query", "read", row.name) if _named(row) else rights.allows("acl", "write")
+        return authorizer.allows("query", "read", row.name) if _named(row) else authorizer.allows("acl", "write")
 
-    return _each(_those(rows, is_seen), lambda row: _without_secret(rights, row))
+    return _each(_those(rows, is_seen), lambda row: _without_secret(authorizer, row))
 
 
-def _resolved(_: Store, rights: Rights, __: object, query: PreparedQuery | None) -> object:
+def _resolved(_: Store, authorizer: AclAuthorizer, __: object, query: PreparedQuery | None) -> object:
     """Return the prepared query to execute, with its ACL token redacted unless the caller has acl:write.
 
     Any caller may execute a prepared query. Its results are filtered by ACLs separately.
     """
-    return None if query is None else _without_secret(rights, query)
+    return None if query is None else _without_secret(authorizer, query)
 
 
 # -- ACL objects
 
 
-def _authorize_acl(rights: Rights, _: object) -> None:
-    rights.require("acl", "read")
+def _authorize_acl(authorizer: AclAuthorizer, _: object) -> None:
+    authorizer.require("acl", "read")
 
 
-def _acl(_: Store, rights: Rights, __: object, rows: tuple[AclRow, ...]) -> object:
-    return rows if rights.allows("acl", "write") else tuple(map(hidden, rows))
+def _acl(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[AclRow, ...]) -> object:
+    return rows if authorizer.allows("acl", "write") else tuple(map(hidden, rows))
 
 
 # -- remote clusters
 
 
-def _authorize_imported(rights: Rights, query: ListImportedHealth) -> None:
+def _authorize_imported(authorizer: AclAuthorizer, query: ListImportedHealth) -> None:
     if query.origin.datacenter:  # watching it makes the leader import the service
-        rights.require("service", "read", query.service)
+        authorizer.require("service", "read", query.service)
 
 
-def _authorize_peerings(rights: Rights, _: object) -> None:
-    rights.require("peering", "read")
+def _authorize_peerings(authorizer: AclAuthorizer, _: object) -> None:
+    authorizer.require("peering", "read")
 
 
-def _mesh_gateways(_: Store, rights: Rights, __: object, rows: tuple[ServiceHealth, ...]) -> object:
-    kept: tuple[ServiceNode | ServiceHealth, ...] = _those(rows, lambda row: _sees_instance(rights, row))
-    return _each(kept, lambda row: _instance_shown(rights, row))
+def _mesh_gateways(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[ServiceHealth, ...]) -> object:
+    kept: tuple[ServiceNode | ServiceHealth, ...] = _those(rows, lambda row: _sees_instance(authorizer, row))
+    return _each(kept, lambda row: _instance_shown(authorizer, row))
 
 
-def _remote_clusters(_: Store, rights: Rights, __: object, rows: tuple[RemoteCluster, ...]) -> object:
-    return _those(rows, lambda row: not row.origin.peer or rights.allows("mesh", "read"))
+def _remote_clusters(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[RemoteCluster, ...]) -> object:
+    return _those(rows, lambda row: not row.origin.peer or authorizer.allows("mesh", "read"))
 
 
-def may_read_peers(rights: Rights) -> bool:
+def may_read_peers(rights: AclAuthorizer) -> bool:
     """Return whether the caller may discover the services of peers, whose names the local rules do not describe.
 
     As in Consul, that takes service:write on any service, or service:read and node:read on all.
@@ -390,41 +399,45 @@ def may_read_peers(rights: Rights) -> bool:
     return rights.allows_all("service", "read") and rights.allows_all("node", "read")
 
 
-def hides_peer(rights: Rights, query: ReadQuery[object]) -> bool:
+def hides_peer(rights: AclAuthorizer, query: ReadQuery[object]) -> bool:
     """Return whether the query's whole result is hidden. That is reported even for an empty one, to reveal nothing."""
     return isinstance(query, ReadPeer) and not may_read_peers(rights)
 
 
-def _of_peer(_: Store, rights: Rights, read: ReadPeer, value: object) -> object:
-    if may_read_peers(rights):
+def _of_peer(_: Store, authorizer: AclAuthorizer, read: ReadPeer, value: object) -> object:
+    if may_read_peers(authorizer):
         return value
     return None if isinstance(read.query, GetNodeServices) else {} if isinstance(read.query, ListServices) else ()
 
 
-def _imported_services(_: Store, rights: Rights, __: object, rows: tuple[ImportedService, ...]) -> object:
-    return rows if rights.actual.allows("mesh", "read") or may_read_peers(rights) else ()
+def _imported_services(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[ImportedService, ...]) -> object:
+    return rows if authorizer.actual.allows("mesh", "read") or may_read_peers(authorizer) else ()
 
 
-def _imported_health(_: Store, rights: Rights, query: ListImportedHealth, rows: tuple[ServiceHealth, ...]) -> object:
-    return _those(rows, lambda row: rights.allows("service", "read", query.service) and _sees_node(rights, row.node))
+def _imported_health(
+    _: Store, authorizer: AclAuthorizer, query: ListImportedHealth, rows: tuple[ServiceHealth, ...]
+) -> object:
+    return _those(
+        rows, lambda row: authorizer.allows("service", "read", query.service) and _sees_node(authorizer, row.node)
+    )
 
 
 # -- the cluster
 
 
-def _authorize_ca_config(rights: Rights, _: object) -> None:
-    rights.require("operator", "write")
+def _authorize_ca_config(authorizer: AclAuthorizer, _: object) -> None:
+    authorizer.require("operator", "write")
 
 
-def _authorize_autopilot(rights: Rights, _: object) -> None:
-    rights.require("operator", "read")
+def _authorize_autopilot(authorizer: AclAuthorizer, _: object) -> None:
+    authorizer.require("operator", "read")
 
 
-def _all(_: Store, __: Rights, ___: object, value: object) -> object:
+def _all(_: Store, __: AclAuthorizer, ___: object, value: object) -> object:
     return value
 
 
-_QUERY_CHECKS: Final[Mapping[type[object], Callable[[Rights, Any], None]]] = {
+_QUERY_CHECKS: Final[Mapping[type[object], Callable[[AclAuthorizer, Any], None]]] = {
     GetKv: _authorize_key,
     MatchIntentions: _authorize_match,
     GetConfigEntry: _authorize_entry,
@@ -435,7 +448,7 @@ _QUERY_CHECKS: Final[Mapping[type[object], Callable[[Rights, Any], None]]] = {
     ListImportedHealth: _authorize_imported,
 }
 
-_SEEN: Final[Mapping[type[object], Callable[[Store, Rights, Any, Any], object]]] = {
+_SEEN: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any, Any], object]]] = {
     ListNodes: _nodes,
     ListServices: _services,
     ListServiceNodes: _instances,

@@ -1,11 +1,11 @@
 """ACL filtering of the events that report changes to services, nodes and config entries."""
 
 from mesh.acl import entries
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.model.change import Change
 
 
-def may_see(rights: Rights, change: Change) -> bool:
+def may_see(rights: AclAuthorizer, change: Change) -> bool:
     """Return whether the caller may read the service, node and config entry that the change refers to."""
     if change.service and not rights.allows("service", "read", change.service):
         return False

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, assert_never
 
 from mesh.acl import entries
-from mesh.acl.agents import AgentRights, may_be_server, speaks_for
-from mesh.acl.rights import Rights
+from mesh.acl.agents import AgentAuthorizer, may_be_server, speaks_for
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Service
@@ -77,7 +77,7 @@ from mesh.state.store import Store
 from mesh.state.watch import connect_key, service_key
 
 
-def require_write(store: Store, rights: Rights, command: object) -> None:
+def require_write(store: Store, rights: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless the caller may apply the command to the current state."""
     _RULES[type(command)](store, rights, command)
 
@@ -92,7 +92,9 @@ def writer_of(command: object) -> Literal["leader", "server", "caller"]:
     return "leader" if rule is _leader else "server" if rule is _server else "caller"
 
 
-def denied_operations(store: Store, rights: Rights, operations: tuple[Operation, ...]) -> tuple[OperationError, ...]:
+def denied_operations(
+    store: Store, rights: AclAuthorizer, operations: tuple[Operation, ...]
+) -> tuple[OperationError, ...]:
     """Return an error for each operation of a transaction that the caller is not authorized to run.
 
     If every operation is authorized, return a "doesn't exist" error for each `get` of a node, service or check that is
@@ -110,38 +112,38 @@ def denied_operations(store: Store, rights: Rights, operations: tuple[Operation,
 # -- the catalog
 
 
-def _register(store: Store, rights: Rights, command: Register) -> None:
+def _register(store: Store, authorizer: AclAuthorizer, command: Register) -> None:
     node, service = command.node, command.service
     if service is None and not command.checks:  # a node-only registration needs this even if it changes nothing
-        rights.require("node", "write", node.node)
-    _require_node(store, rights, node, keeps_row=command.skip_node_update)
+        authorizer.require("node", "write", node.node)
+    _require_node(store, authorizer, node, keeps_row=command.skip_node_update)
     if service is not None:
-        _require_service(store, rights, node.node, service)
+        _require_service(store, authorizer, node.node, service)
     for check in command.checks:
         registered = service if service is not None and fold(service.service_id) == fold(check.service_id) else None
-        _require_check(store, rights, node.node, check, registered)
+        _require_check(store, authorizer, node.node, check, registered)
 
 
-def _require_node(store: Store, rights: Rights, node: Node, *, keeps_row: bool = False) -> None:
+def _require_node(store: Store, authorizer: AclAuthorizer, node: Node, *, keeps_row: bool = False) -> None:
     """Raise PermissionDenied if the registration creates or changes the node and the caller lacks node:write.
 
     If `keeps_row` is true, the registration leaves an existing node as it is, so only a new node needs the permission.
     """
     old = store.catalog.nodes.get(fold(node.node))
     if old is None or not (keeps_row or _is_node_unchanged(node, old)):
-        _require_node_written(store, rights, node)
+        _require_node_written(store, authorizer, node)
 
 
-def _require_node_written(store: Store, rights: Rights, node: Node) -> None:
+def _require_node_written(store: Store, authorizer: AclAuthorizer, node: Node) -> None:
     """Require node:write on the node.
 
     If the node's ID is registered under another name, the write renames that node, so it also needs node:write on the
     old name.
     """
-    rights.require("node", "write", node.node)
+    authorizer.require("node", "write", node.node)
     former = store.catalog.node_with_id(node.node_id) if node.node_id else None
     if former is not None and former != fold(node.node):
-        rights.require("node", "write", store.catalog.nodes[former].node)
+        authorizer.require("node", "write", store.catalog.nodes[former].node)
 
 
 def _is_node_unchanged(node: Node, old: Node) -> bool:
@@ -150,21 +152,21 @@ def _is_node_unchanged(node: Node, old: Node) -> bool:
     )  # fmt: skip
 
 
-def _require_service(store: Store, rights: Rights, node: str, service: Service) -> None:
+def _require_service(store: Store, authorizer: AclAuthorizer, node: str, service: Service) -> None:
     """Raise PermissionDenied unless the caller has service:write on every service that the registration affects.
 
     These are the service itself, its destination if it is a proxy, and any existing service with the same ID. An agent
     needs no permission for the names in a registration that already exists on its own node.
     """
     old = store.catalog.services.get((fold(node), fold(service.service_id)))
-    known = () if old is None or not speaks_for(rights, node) else _names_of(old)
+    known = () if old is None or not speaks_for(authorizer, node) else _names_of(old)
     for name in {*_names_of(service), *(() if old is None else (old.service,))}:
         if name not in known:
-            rights.require("service", "write", name)
+            authorizer.require("service", "write", name)
             if is_server_service(name):  # clients find servers by this service, so a wildcard rule is not enough
-                rights.require("operator", "write")
+                authorizer.require("operator", "write")
     if gains_authorization(service, old):
-        rights.require("mesh", "write")
+        authorizer.require("mesh", "write")
 
 
 def _names_of(service: Service) -> tuple[str, ...]:
@@ -172,126 +174,128 @@ def _names_of(service: Service) -> tuple[str, ...]:
     return (service.service, before) if before else (service.service,)
 
 
-def _require_check(store: Store, rights: Rights, node: str, check: Check, registered: Service | None = None) -> None:
+def _require_check(
+    store: Store, authorizer: AclAuthorizer, node: str, check: Check, registered: Service | None = None
+) -> None:
     """Require write permission on the service or node that the check belongs to.
 
     If the check replaces one with the same ID, also require write permission on the old check's service or node.
     """
     old = store.catalog.checks.get((fold(node), fold(check.check_id)))
     if old is not None:
-        _require_owner(rights, node, old.service_name if old.service_id else None)
+        _require_owner(authorizer, node, old.service_name if old.service_id else None)
     if not check.service_id:
-        _require_owner(rights, node, None)
+        _require_owner(authorizer, node, None)
         return
     service = registered or store.catalog.services.get((fold(node), fold(check.service_id)))
     if service is not None and registered is None:
-        _require_owner(rights, node, service.service)
+        _require_owner(authorizer, node, service.service)
     elif service is None:
         # Unknown service: the state machine rejects the check.
-        _require_owner(rights, node, check.service_name or check.service_id)
+        _require_owner(authorizer, node, check.service_name or check.service_id)
 
 
-def _require_owner(rights: Rights, node: str, service: str | None) -> None:
+def _require_owner(authorizer: AclAuthorizer, node: str, service: str | None) -> None:
     if service is None:
-        rights.require("node", "write", node)
-    elif not speaks_for(rights, node):
-        rights.require("service", "write", service)
+        authorizer.require("node", "write", node)
+    elif not speaks_for(authorizer, node):
+        authorizer.require("service", "write", service)
 
 
-def _deregister(store: Store, rights: Rights, command: Deregister) -> None:
+def _deregister(store: Store, authorizer: AclAuthorizer, command: Deregister) -> None:
     node = fold(command.node)
-    if rights.allows("node", "write", command.node):
+    if authorizer.allows("node", "write", command.node):
         return
     service = store.catalog.services.get((node, fold(command.service_id))) if command.service_id else None
     if service is not None:
-        rights.require("service", "write", service.service)
+        authorizer.require("service", "write", service.service)
         return
     check = store.catalog.checks.get((node, fold(command.check_id))) if command.check_id else None
     if check is not None and check.service_id and not command.service_id:
-        rights.require("service", "write", check.service_name)
+        authorizer.require("service", "write", check.service_name)
         return
-    rights.require("node", "write", command.node)
+    authorizer.require("node", "write", command.node)
 
 
-def _coordinates(_: Store, rights: Rights, command: CoordinatesUpdate) -> None:
+def _coordinates(_: Store, authorizer: AclAuthorizer, command: CoordinatesUpdate) -> None:
     for row in command.rows:
-        rights.require("node", "write", row.node)
+        authorizer.require("node", "write", row.node)
 
 
 # -- keys, sessions, entries
 
 
-def _key(_: Store, rights: Rights, command: KvSet | KvLock | KvUnlock) -> None:
-    rights.require("key", "write", command.key)
+def _key(_: Store, authorizer: AclAuthorizer, command: KvSet | KvLock | KvUnlock) -> None:
+    authorizer.require("key", "write", command.key)
 
 
-def _key_deleted(_: Store, rights: Rights, command: KvDelete) -> None:
+def _key_deleted(_: Store, authorizer: AclAuthorizer, command: KvDelete) -> None:
     if command.recurse:
-        rights.require_tree("key", command.key)
+        authorizer.require_tree("key", command.key)
     else:
-        rights.require("key", "write", command.key)
+        authorizer.require("key", "write", command.key)
 
 
-def _session_created(_: Store, rights: Rights, command: SessionCreate) -> None:
-    rights.require("session", "write", command.session.node)
+def _session_created(_: Store, authorizer: AclAuthorizer, command: SessionCreate) -> None:
+    authorizer.require("session", "write", command.session.node)
 
 
-def _session_ended(store: Store, rights: Rights, command: SessionDestroy) -> None:
-    require_session(store, rights, command.session_id)
+def _session_ended(store: Store, authorizer: AclAuthorizer, command: SessionDestroy) -> None:
+    require_session(store, authorizer, command.session_id)
 
 
-def require_session(store: Store, rights: Rights, session_id: str) -> None:
+def require_session(store: Store, rights: AclAuthorizer, session_id: str) -> None:
     """Raise PermissionDenied unless the caller may renew or destroy the session. Do nothing if it does not exist."""
     session = store.sessions.rows.get(session_id)
     if session is not None:
         rights.require("session", "write", session.node)
 
 
-def _entry_set(store: Store, rights: Rights, command: ConfigEntrySet) -> None:
-    _require_entry(store, rights, command.entry.kind, command.entry.name, command.entry)
+def _entry_set(store: Store, authorizer: AclAuthorizer, command: ConfigEntrySet) -> None:
+    _require_entry(store, authorizer, command.entry.kind, command.entry.name, command.entry)
 
 
-def _entry_deleted(store: Store, rights: Rights, command: ConfigEntryDelete) -> None:
-    _require_entry(store, rights, command.kind, command.name, None)
+def _entry_deleted(store: Store, authorizer: AclAuthorizer, command: ConfigEntryDelete) -> None:
+    _require_entry(store, authorizer, command.kind, command.name, None)
 
 
-def _entries_applied(store: Store, rights: Rights, command: EntriesApply) -> None:
+def _entries_applied(store: Store, authorizer: AclAuthorizer, command: EntriesApply) -> None:
     # Only the routes for resources pack entries or name an owner. Authorize before decompressing.
     if command.packed or command.owner:
-        rights.require("mesh", "write")
+        authorizer.require("mesh", "write")
     for entry in written_by(command):
-        _require_entry(store, rights, entry.kind, entry.name, entry)
+        _require_entry(store, authorizer, entry.kind, entry.name, entry)
     for kind, name in command.deleted:
-        _require_entry(store, rights, kind, name, None)
+        _require_entry(store, authorizer, kind, name, None)
 
 
-def _require_entry(store: Store, rights: Rights, kind: str, name: str, entry: ConfigEntry | None) -> None:
-    entries.require_write(rights, kind, name, entry)
+def _require_entry(store: Store, authorizer: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None) -> None:
+    entries.require_write(authorizer, kind, name, entry)
     if entry is None and (replica := store.replicas.rows.get((kind, fold(name)))):
         entry = replica.entry  # deleting an override puts the primary's entry into effect
-    entries.require_intentions_kept(store.config, rights, kind, name, entry)
+    entries.require_intentions_kept(store.config, authorizer, kind, name, entry)
 
 
-def _intention(_: Store, rights: Rights, command: IntentionUpsert) -> None:
-    rights.require("intention", "write", command.intention.destination)
+def _intention(_: Store, authorizer: AclAuthorizer, command: IntentionUpsert) -> None:
+    authorizer.require("intention", "write", command.intention.destination)
 
 
-def _intention_deleted(_: Store, rights: Rights, command: IntentionDelete) -> None:
-    rights.require("intention", "write", command.destination)
+def _intention_deleted(_: Store, authorizer: AclAuthorizer, command: IntentionDelete) -> None:
+    authorizer.require("intention", "write", command.destination)
 
 
-def _query_set(store: Store, rights: Rights, command: PreparedQuerySet) -> None:
+def _query_set(store: Store, authorizer: AclAuthorizer, command: PreparedQuerySet) -> None:
     for query in (store.prepared_queries.rows.get(command.query.query_id), command.query):
-        _require_query(store, rights, query)
+        _require_query(store, authorizer, query)
     if command.query.is_template:  # a template also matches every longer name
-        rights.require_tree("query", command.query.name)
+        authorizer.require_tree("query", command.query.name)
 
 
-def _query_deleted(store: Store, rights: Rights, command: PreparedQueryDelete) -> None:
-    _require_query(store, rights, store.prepared_queries.rows.get(command.query_id))
+def _query_deleted(store: Store, authorizer: AclAuthorizer, command: PreparedQueryDelete) -> None:
+    _require_query(store, authorizer, store.prepared_queries.rows.get(command.query_id))
 
 
-def _require_query(store: Store, rights: Rights, query: PreparedQuery | None) -> None:
+def _require_query(store: Store, authorizer: AclAuthorizer, query: PreparedQuery | None) -> None:
     """Require the permission to write a prepared query.
 
     A named query or a template needs query:write on its name. Any other query needs write permission on its session.
@@ -299,15 +303,15 @@ def _require_query(store: Store, rights: Rights, query: PreparedQuery | None) ->
     if query is None:
         return
     if query.name or query.is_template:
-        rights.require("query", "write", query.name)
+        authorizer.require("query", "write", query.name)
     else:
-        require_session(store, rights, query.session)
+        require_session(store, authorizer, query.session)
 
 
 # -- the cluster
 
 
-def require_identity(store: Store, rights: Rights, identity: SpiffeId) -> None:
+def require_identity(store: Store, rights: AclAuthorizer, identity: SpiffeId) -> None:
     """Raise PermissionDenied unless the caller may obtain a certificate for the SPIFFE identity.
 
     An agent may obtain certificates for all services that are registered on its node.
@@ -318,37 +322,37 @@ def require_identity(store: Store, rights: Rights, identity: SpiffeId) -> None:
         case ("agent", "server", *_):
             rights.require("acl", "write")
         case (*_, "svc", service):
-            if not (isinstance(rights, AgentRights) and _has_service(store, rights, service)):
+            if not (isinstance(rights, AgentAuthorizer) and _has_service(store, rights, service)):
                 rights.require("service", "write", service)
         case _:
             rights.require("mesh", "write")  # gateways
 
 
-def _has_service(store: Store, rights: AgentRights, service: str) -> bool:
+def _has_service(store: Store, authorizer: AgentAuthorizer, service: str) -> bool:
     name = fold(service)
     groups = (service_key(name), connect_key(name))  # the service's instances and its proxies
-    return any(rights.is_of(node) for group in groups for node, _ in store.catalog.instances(group))
+    return any(authorizer.is_of(node) for group in groups for node, _ in store.catalog.instances(group))
 
 
-def _mesh(_: Store, rights: Rights, __: object) -> None:
-    rights.require("mesh", "write")
+def _mesh(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("mesh", "write")
 
 
-def _operator(_: Store, rights: Rights, __: object) -> None:
-    rights.require("operator", "write")
+def _operator(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("operator", "write")
 
 
-def _acl(_: Store, rights: Rights, __: object) -> None:
-    rights.require("acl", "write")
+def _acl(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("acl", "write")
 
 
-def _server(_: Store, rights: Rights, command: object) -> None:
+def _server(_: Store, authorizer: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless a server sent the command. No ACL token can authorize such a command."""
-    if not may_be_server(rights):
+    if not may_be_server(authorizer):
         raise PermissionDenied(f"Permission denied: only servers may send the command {type(command).__name__}")
 
 
-def _leader(store: Store, rights: Rights, command: object) -> None:
+def _leader(store: Store, rights: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless a server sent the command, which only the Raft leader may issue.
 
     The check is the same as for other server commands. It is a separate function so that `writer_of` can recognize
@@ -360,45 +364,45 @@ def _leader(store: Store, rights: Rights, command: object) -> None:
 # -- transactions
 
 
-def _transaction(store: Store, rights: Rights, command: Transaction) -> None:
-    for denied in denied_operations(store, rights, command.operations):
+def _transaction(store: Store, authorizer: AclAuthorizer, command: Transaction) -> None:
+    for denied in denied_operations(store, authorizer, command.operations):
         raise PermissionDenied(denied.reason)
 
 
-def _require_operation(store: Store, rights: Rights, operation: Operation) -> None:
+def _require_operation(store: Store, authorizer: AclAuthorizer, operation: Operation) -> None:
     match operation:
         case KvOperation(verb, key):
             if verb in ("check-index", "check-session"):
-                rights.require("key", "read", key)
+                authorizer.require("key", "read", key)
             elif verb == "delete-tree":
-                rights.require_tree("key", key)
+                authorizer.require_tree("key", key)
             elif verb == "check-not-exists" or not is_read(operation):
-                rights.require("key", "write", key)
+                authorizer.require("key", "write", key)
         case NodeOperation(verb, node):
             if verb.startswith("delete"):
-                rights.require("node", "write", node.node)
+                authorizer.require("node", "write", node.node)
             elif not is_read(operation):
-                _require_node_written(store, rights, node)
+                _require_node_written(store, authorizer, node)
         case ServiceOperation(verb, node_name, service):
             if verb.startswith("delete"):
-                _deregister(store, rights, Deregister(node_name, service.service_id))
+                _deregister(store, authorizer, Deregister(node_name, service.service_id))
             elif not is_read(operation):
-                _require_service(store, rights, node_name, service)
+                _require_service(store, authorizer, node_name, service)
         case CheckOperation(verb, check):
             if verb.startswith("delete"):
-                _deregister(store, rights, Deregister(check.node, check_id=check.check_id))
+                _deregister(store, authorizer, Deregister(check.node, check_id=check.check_id))
             elif not is_read(operation):
-                _require_check(store, rights, check.node, check)
+                _require_check(store, authorizer, check.node, check)
         case SessionOperation(verb, session_id):
-            require_session(store, rights, session_id)
+            require_session(store, authorizer, session_id)
             # An invalid verb, which is only rejected after it is in the log.
             if verb != "delete" and not is_read(operation):
-                rights.require("session", "write")
+                authorizer.require("session", "write")
         case _:
             assert_never(operation)
 
 
-_Rule = Callable[[Store, Rights, Any], None]  # `Any` is the command type that the rule is stored under
+_Rule = Callable[[Store, AclAuthorizer, Any], None]  # `Any` is the command type that the rule is stored under
 
 _RULES: Final[Mapping[type[object], _Rule]] = {
     Register: _register,

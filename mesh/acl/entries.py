@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, WILDCARD
@@ -40,7 +40,7 @@ ROUTING_KINDS: Final = ("service-resolver", "service-router", "service-splitter"
 _WRITTEN_BY_SERVICES: Final = ("service-defaults", *ROUTING_KINDS)
 
 
-def may_read(rights: Rights, kind: str, name: str) -> bool:
+def may_read(rights: AclAuthorizer, kind: str, name: str) -> bool:
     """Return whether the caller may read the config entry with this kind and name. The entry need not exist."""
     match _READ.get(kind, "mesh"):
         case "service":
@@ -54,7 +54,7 @@ def may_read(rights: Rights, kind: str, name: str) -> bool:
     return True
 
 
-def require_read(rights: Rights, kind: str, name: str) -> None:
+def require_read(rights: AclAuthorizer, kind: str, name: str) -> None:
     """Raise PermissionDenied unless the caller may read the config entry."""
     if not may_read(rights, kind, name):
         by = _READ.get(kind, "mesh")
@@ -63,7 +63,7 @@ def require_read(rights: Rights, kind: str, name: str) -> None:
         )
 
 
-def require_write(rights: Rights, kind: str, name: str, entry: ConfigEntry | None) -> None:
+def require_write(rights: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None) -> None:
     """Raise PermissionDenied unless the caller may write the config entry, or delete it if `entry` is None."""
     if kind == SERVICE_INTENTIONS:
         rights.require("intention", "write", name)
@@ -86,7 +86,7 @@ def governed_destination(kind: str, name: str) -> str | None:
 
 
 def require_intentions_kept(
-    stored: ConfigTable, rights: Rights, kind: str, name: str, entry: ConfigEntry | None
+    stored: ConfigTable, rights: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None
 ) -> None:
     """Raise PermissionDenied if a config entry write could weaken intentions and the caller lacks intention:write.
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import RESOURCES, Rights
+from mesh.acl.rights import RESOURCES, AclAuthorizer
 from mesh.model.acl import AclToken, Default, GatewayScope, Resource, Rule
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND
 from mesh.model.workload_identity import ACL_PREFIX, FILE_ACL_PREFIX
@@ -19,7 +19,7 @@ from mesh.state.acl import AclTable
 def limited_rules(rules: Iterable[Rule], scope: GatewayScope, default: Default) -> Iterator[Rule]:
     """Yield rules that allow only those writes of `rules` and the default policy that the gateway can need."""
     rules = tuple(rules)
-    granted = Rights(rules, default=default)
+    granted = AclAuthorizer(rules, default=default)
     # A terminating gateway stands for other services.
     prefixes = ("",) if scope.kind == TERMINATING_KIND else (ACL_PREFIX, FILE_ACL_PREFIX)
 

@@ -4,12 +4,12 @@ A token with service:write can set any metadata, and an agent can edit the regis
 therefore proves nothing, and only an ACL token can have this permission.
 """
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.model.workload_identity import ACL_PREFIX, UNVERIFIED, acl_name
 from mesh.names import ServiceRef
 
 
-def require_namespace(rights: Rights, workload: ServiceRef) -> None:
+def require_namespace(rights: AclAuthorizer, workload: ServiceRef) -> None:
     """Raise PermissionDenied unless the caller may use the workload's namespace and service account."""
     if workload.namespace in ("", UNVERIFIED):
         return

@@ -64,7 +64,7 @@ class _Table:
         return max(self._of_prefix(""), *self._exact.values(), *self._prefixes.values(), 0)
 
 
-class Rights:
+class AclAuthorizer:
     """The immutable permissions of one token, or of an anonymous caller."""
 
     __slots__ = ("_tables", "accessor")
@@ -94,10 +94,10 @@ class Rights:
         }
 
     def __repr__(self) -> str:
-        return f"Rights(accessor={self.accessor!r})"
+        return f"AclAuthorizer(accessor={self.accessor!r})"
 
     @property
-    def actual(self) -> "Rights":
+    def actual(self) -> "AclAuthorizer":
         """The permissions that the token's rules really grant.
 
         In ACL `warn` mode, the authorizer allows almost everything and records each check. These permissions do
@@ -175,5 +175,5 @@ def only_in(datacenter: str) -> PermissionDenied:
     return PermissionDenied(f'Permission denied: This is a local token in datacenter "{datacenter}"')
 
 
-ALL_RIGHTS: Final = Rights([Rule("acl", "", is_prefix=False, level="write")], default="allow")
+ALLOW_ALL: Final = AclAuthorizer([Rule("acl", "", is_prefix=False, level="write")], default="allow")
 """Unlimited permissions, used when ACLs are off and for a server's own work."""

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.model.acl import AclAuthMethod, AclRow, AclToken
 from mesh.model.check import Check
 from mesh.model.urls import without_password
@@ -19,7 +19,7 @@ def hidden(row: AclRow) -> AclRow:
     return row
 
 
-def shown_check(rights: Rights, check: Check) -> Check:
+def shown_check(rights: AclAuthorizer, check: Check) -> Check:
     """Return the health check with the header values, body and URL password in its definition redacted.
 
     Nothing is redacted for a caller that may write the check's node or service, such as an external monitor. If nothing

@@ -6,7 +6,7 @@ would reveal whether an instance that the caller may not read has the tag `x`.
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.model.query import (
     ListChecksInState,
     ListNodes,
@@ -40,18 +40,18 @@ def without_selectors(query: ReadQuery[object]) -> ReadQuery[object] | None:
     return None
 
 
-def selects_by_hidden_nodes(rights: Rights, query: object) -> bool:
+def selects_by_hidden_nodes(rights: AclAuthorizer, query: object) -> bool:
     """Return whether the query filters services by node metadata and the caller lacks node:read on some nodes."""
     return isinstance(query, ListServices) and bool(query.node_meta) and not rights.allows_all("node", "read")
 
 
-def services_on_visible_nodes(store: Store, rights: Rights, query: ListServices) -> dict[str, tuple[str, ...]]:
+def services_on_visible_nodes(store: Store, rights: AclAuthorizer, query: ListServices) -> dict[str, tuple[str, ...]]:
     """List the services and their tags, using only the nodes that the caller may read."""
     return finished(services_on_visible_nodes_in_steps(store, rights, query))
 
 
 def services_on_visible_nodes_in_steps(
-    store: Store, rights: Rights, query: ListServices
+    store: Store, rights: AclAuthorizer, query: ListServices
 ) -> Sliced[dict[str, tuple[str, ...]]]:
     """Compute `services_on_visible_nodes` in steps."""
     return store.catalog.tags_on(

@@ -5,7 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from mesh.acl import answers, commands, selectors
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.query import (
@@ -26,7 +26,7 @@ from mesh.state.scans import GROUP_ROWS_MAX, SCANS, OfService
 from mesh.state.store import Store
 
 
-def is_large(store: Store, rights: Rights, query: ReadQuery[object], value: object) -> bool:
+def is_large(store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: object) -> bool:
     """Return whether filtering `value`, the result of `query`, takes longer than one step."""
     if isinstance(query, OfService):
         assert isinstance(value, tuple)
@@ -38,11 +38,11 @@ def is_large(store: Store, rights: Rights, query: ReadQuery[object], value: obje
     return type(query) in SCANS and queries.is_large(store, query)  # the filter may run a wider query
 
 
-def _hides_nodes(rights: Rights) -> bool:
-    return not isinstance(rights, Recording) and not rights.allows_all("node", "read")
+def _hides_nodes(authorizer: AclAuthorizer) -> bool:
+    return not isinstance(authorizer, Recording) and not authorizer.allows_all("node", "read")
 
 
-def seen(store: Store, rights: Rights, query: ReadQuery[object], value: object) -> Sliced[tuple[Any, bool]]:
+def seen(store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: object) -> Sliced[tuple[Any, bool]]:
     """Return the part of `value` that the caller may read, and whether to report that ACLs removed results.
 
     If the filter needs a wider query, the result can be newer than `value`, but it still belongs to one state.
@@ -66,22 +66,22 @@ def seen(store: Store, rights: Rights, query: ReadQuery[object], value: object) 
     return kept, is_less
 
 
-def _run(store: Store, rights: Rights, query: ReadQuery[object]) -> Sliced[tuple[Any, bool]]:
+def _run(store: Store, authorizer: AclAuthorizer, query: ReadQuery[object]) -> Sliced[tuple[Any, bool]]:
     """Run a query, and return the visible part of its result and whether that is less than the whole."""
     value = (yield from queries.run_in_steps(store, query)).value
-    kept = yield from _visible(store, rights, query, value)
+    kept = yield from _visible(store, authorizer, query, value)
     return kept, kept is not value
 
 
-def _visible(store: Store, rights: Rights, query: ReadQuery[object], value: object) -> Sliced[object]:
+def _visible(store: Store, authorizer: AclAuthorizer, query: ReadQuery[object], value: object) -> Sliced[object]:
     if isinstance(query, ReadTransaction) and isinstance(value, TransactionAnswer):
-        return (yield from _transaction(store, rights, query, value))
+        return (yield from _transaction(store, authorizer, query, value))
     if not isinstance(value, tuple):
-        return answers.seen(store, rights, query, value)
+        return answers.seen(store, authorizer, query, value)
     kept: list[object] = []
     is_whole = True
     for batch in batches(value):  # the rule for a list decides on each row by itself
-        rows: Any = answers.seen(store, rights, query, batch)
+        rows: Any = answers.seen(store, authorizer, query, batch)
         is_whole = is_whole and rows is batch
         kept += rows
         yield
@@ -89,25 +89,28 @@ def _visible(store: Store, rights: Rights, query: ReadQuery[object], value: obje
 
 
 def _transaction(
-    store: Store, rights: Rights, query: ReadTransaction, result: TransactionAnswer
+    store: Store, authorizer: AclAuthorizer, query: ReadTransaction, result: TransactionAnswer
 ) -> Sliced[TransactionAnswer]:
-    if denied := commands.denied_operations(store, rights, query.operations):
+    if denied := commands.denied_operations(store, authorizer, query.operations):
         return TransactionAnswer((), denied)
-    if result.errors and (operations := with_hidden_keys_optional(rights, query.operations)) is not query.operations:
+    if (
+        result.errors
+        and (operations := with_hidden_keys_optional(authorizer, query.operations)) is not query.operations
+    ):
         result = (yield from queries.run_in_steps(store, ReadTransaction(operations))).value
     kept: list[ResultRow] = []
     is_whole = True
     for batch in batches(result.rows):
         part = TransactionAnswer(tuple(batch))
-        visible = answers.seen_of_transaction(rights, part)
+        visible = answers.seen_of_transaction(authorizer, part)
         is_whole = is_whole and visible is part
         kept += visible.rows
         yield
     return result if is_whole else TransactionAnswer(tuple(kept), result.errors)
 
 
-def _folders(store: Store, rights: Rights, query: ListKvKeys) -> Sliced[tuple[tuple[str, ...], bool]]:
-    keys, is_less = yield from _run(store, rights, replace(query, separator=""))
+def _folders(store: Store, authorizer: AclAuthorizer, query: ListKvKeys) -> Sliced[tuple[tuple[str, ...], bool]]:
+    keys, is_less = yield from _run(store, authorizer, replace(query, separator=""))
     names: dict[str, None] = {}
     for batch in batches(keys):
         names.update(dict.fromkeys(queries.cut(batch, query)))

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.acl.ports import ANY, Held, IsLocal, PortIndex, PortUse, check_uses, declared_ports, service_uses
-from mesh.acl.rights import Access, Rights
+from mesh.acl.rights import Access, AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.model.check import CheckDefinition
@@ -59,7 +59,7 @@ class Tenant(msgspec.Struct, frozen=True):
     checks: tuple[CheckDefinition, ...] = ()
     grant: Grant = Grant()
     token: str = ""
-    rights: Rights | None = None
+    rights: AclAuthorizer | None = None
     is_check: bool = False
 
     def __repr__(self) -> str:
@@ -231,7 +231,7 @@ class Tenants:
 
     # -- registration
 
-    def require_service(self, service_id: str, rights: Rights) -> None:
+    def require_service(self, service_id: str, rights: AclAuthorizer) -> None:
         """Raise PermissionDenied unless the caller may change the local service with this ID, or its checks.
 
         An empty `service_id` stands for the node's own checks, which need node:write. An unknown ID needs no
@@ -243,7 +243,7 @@ class Tenants:
         elif not service_id:
             rights.require("node", "write", self._node)
 
-    def require_names(self, service: Service, rights: Rights) -> None:
+    def require_names(self, service: Service, rights: AclAuthorizer) -> None:
         """Raise PermissionDenied unless the caller has service:write on the service and, for a proxy, its destination.
 
         If the registration replaces one with the same ID, the same permissions are required for the old one.
@@ -255,7 +255,7 @@ class Tenants:
         if is_server_service(owner_of(service)):  # as in the catalog
             rights.require("operator", "write")
 
-    def authorize(self, parts: Sequence[Tenant], rights: Rights) -> Authorized:
+    def authorize(self, parts: Sequence[Tenant], rights: AclAuthorizer) -> Authorized:
         """Authorize a new registration against the others on this host, and return the permissions to store with it.
 
         `parts` holds the services that are registered together. Raise PermissionDenied if the caller may not write
@@ -313,7 +313,7 @@ class Tenants:
                     if held.use.is_declared and not held.use.host and held.owner not in (part.owner, AGENT):
                         yield held, is_late
 
-    def authorize_check(self, check: CheckDefinition, service: Service | None, rights: Rights) -> Grant:
+    def authorize_check(self, check: CheckDefinition, service: Service | None, rights: AclAuthorizer) -> Grant:
         """Authorize a check that is registered on its own, and return the permissions to store with it.
 
         `service` is the service that the check belongs to, or None for a node check. Raise PermissionDenied if the
@@ -397,33 +397,37 @@ class Tenants:
             if other is not None and other.key not in planned and not is_own and check_id not in had:
                 yield other.owner, f"the check ID {check_id!r} is reserved for", True
 
-    def _require_alias(self, check: CheckDefinition, owner: str, planned: Mapping[str, Tenant], rights: Rights) -> None:
+    def _require_alias(
+        self, check: CheckDefinition, owner: str, planned: Mapping[str, Tenant], authorizer: AclAuthorizer
+    ) -> None:
         """Raise PermissionDenied unless the caller may read the service or node that an alias check mirrors.
 
         The permission is needed because the alias check reveals the health of that service or node.
         """
         is_remote = fold(check.alias_node) not in ("", fold(self._node))
         if is_remote or (check.alias_node and not check.alias_service):
-            rights.require("node", "read", check.alias_node)
+            authorizer.require("node", "read", check.alias_node)
         key = fold(check.alias_service)
         target = None if is_remote else planned.get(key) or self._tenants.get(key)
         if key and (target is None or target.owner != owner):
             # Only the ID of a service that is not here is known. By default that is its name.
             name = check.alias_service if target is None else target.service.service
-            self._require(rights, name, f"AliasService {check.alias_service!r} is an instance of", "read")
+            self._require(authorizer, name, f"AliasService {check.alias_service!r} is an instance of", "read")
 
-    def _allows(self, rights: Rights, owner: str) -> bool:
+    def _allows(self, authorizer: AclAuthorizer, owner: str) -> bool:
         return (
-            rights.allows("agent", "write", self._node) if owner == AGENT else rights.allows("service", "write", owner)
+            authorizer.allows("agent", "write", self._node)
+            if owner == AGENT
+            else authorizer.allows("service", "write", owner)
         )
 
-    def _require(self, rights: Rights, owner: str, what: str, access: Access = "write") -> None:
+    def _require(self, authorizer: AclAuthorizer, owner: str, what: str, access: Access = "write") -> None:
         if owner == AGENT:
-            if not rights.allows("agent", access, self._node):
-                raise PermissionDenied(f"{rights.denial('agent', access, self._node)}\nReason: {what} the agent")
-        elif not rights.allows("service", access, owner):
-            if rights.allows("service", "read", owner):
-                raise PermissionDenied(f"{rights.denial('service', access, owner)}\nReason: {what} that service")
+            if not authorizer.allows("agent", access, self._node):
+                raise PermissionDenied(f"{authorizer.denial('agent', access, self._node)}\nReason: {what} the agent")
+        elif not authorizer.allows("service", access, owner):
+            if authorizer.allows("service", "read", owner):
+                raise PermissionDenied(f"{authorizer.denial('service', access, owner)}\nReason: {what} that service")
             raise PermissionDenied(
                 f"Permission denied: {what} another service, on which the token lacks permission 'service:{access}'"
             )
@@ -583,8 +587,8 @@ def _is_behind_sidecar(use: PortUse) -> bool:
     return use.use == "forward" or (use.use == "listen" and use.bind != ANY)
 
 
-def _reads_all(rights: Rights) -> bool:
-    return rights.allows_all("service", "read") and rights.allows_all("node", "read")
+def _reads_all(authorizer: AclAuthorizer) -> bool:
+    return authorizer.allows_all("service", "read") and authorizer.allows_all("node", "read")
 
 
 def _gives_way(mine: PortUse, theirs: PortUse, *, is_overruled: bool) -> bool:

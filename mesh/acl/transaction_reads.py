@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.model.transaction import (
     CheckOperation,
     KvOperation,
@@ -27,7 +27,7 @@ from mesh.state.store import Store
 _EMPTY: Final = Store()  # never written: reading it gives the state's own error for a missing row
 
 
-def may_read_row(rights: Rights, row: ResultRow) -> bool:
+def may_read_row(rights: AclAuthorizer, row: ResultRow) -> bool:
     """Return whether the caller may read the key, node, service or check in one result of a transaction."""
     if row.kv is not None:
         return rights.allows("key", "read", row.kv.key)
@@ -41,7 +41,7 @@ def may_read_row(rights: Rights, row: ResultRow) -> bool:
     return check is None or rights.allows("node", "read", check.node)
 
 
-def with_hidden_keys_optional(rights: Rights, operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
+def with_hidden_keys_optional(rights: AclAuthorizer, operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
     """Return the operations with `get` changed to `get-or-empty` for each KV key that the caller may not read.
 
     The transaction then succeeds whether or not that key exists. The key is removed from the results later.
@@ -55,7 +55,7 @@ def with_hidden_keys_optional(rights: Rights, operations: tuple[Operation, ...])
     return operations if changed == operations else changed
 
 
-def unseen_rows(store: Store, rights: Rights, operations: tuple[Operation, ...]) -> Iterator[OperationError]:
+def unseen_rows(store: Store, rights: AclAuthorizer, operations: tuple[Operation, ...]) -> Iterator[OperationError]:
     """Yield a "doesn't exist" error for each `get` of a node, service or check that is missing or unreadable.
 
     The error is the same in both cases, so the caller cannot learn whether an object exists without permission.

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from mesh.acl.rights import WITHOUT_NAMES, Access, Rights
+from mesh.acl.rights import WITHOUT_NAMES, Access, AclAuthorizer
 from mesh.model.acl import ANONYMOUS_ACCESSOR, Resource
 
 NOTES_MAX: Final = 5000
@@ -45,9 +45,9 @@ class Usage:
         self.changes = 0  # the number of uses so far
         self._counts: dict[_Key, int] = {}
         self._names: dict[tuple[str, Resource, Access], int] = {}
-        self._recording: dict[Rights, Recording] = {}
+        self._recording: dict[AclAuthorizer, Recording] = {}
 
-    def recording(self, rights: Rights) -> Rights:
+    def recording(self, rights: AclAuthorizer) -> AclAuthorizer:
         """Wrap a token's permissions in an authorizer for ACL `warn` mode.
 
         The authorizer records every permission check here, and enforces only permissions on the `acl` resource.
@@ -95,7 +95,7 @@ def merged(notes: Iterable[Note]) -> tuple[Note, ...]:
     return tuple(Note(*key, count) for key, count in sorted(counts.items()))
 
 
-class Recording(Rights):
+class Recording(AclAuthorizer):
     """The authorizer for ACL `warn` mode: it records each permission check, and allows all but access to `acl`.
 
     Access to the `acl` resource is allowed only if the token's rules grant it.
@@ -103,13 +103,13 @@ class Recording(Rights):
 
     __slots__ = ("_real", "_usage")
 
-    def __init__(self, real: Rights, usage: Usage) -> None:
+    def __init__(self, real: AclAuthorizer, usage: Usage) -> None:
         super().__init__((), accessor=real.accessor, default="allow")
         self._real = real
         self._usage = usage
 
     @property
-    def actual(self) -> Rights:
+    def actual(self) -> AclAuthorizer:
         """The permissions that the token's rules really grant. Checks against them are not recorded."""
         return self._real
 

@@ -381,6 +381,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "ServerBackend": "agent.state.backends.server:ServerBackend",
         "WAIT_S_MAX": "agent.state.backends.reads:WAIT_S_MAX",
     },
+    "agent.ca.leaves": {"BY_RIGHTS_S": "agent.ca.leaves:DENIED_RETRY_S"},
     "agent.check_types": {},
     "agent.checks": {
         "CheckRunner": "agent.checks.runner:CheckRunner",
@@ -568,10 +569,13 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.watches.views": {"News": "agent.watches.views:Update"},
     "agent.workers.supervisor": {"REPLACED_IDLE_S": "agent.workers.drainer:REPLACED_IDLE_S"},
     "mesh.acl.agents": {
+        "AgentRights": "mesh.acl.agents:AgentAuthorizer",
         "UnjudgedAgentRights": "mesh.acl.agents:UnenforcedAgentAuthorizer",
+        "agent_rights": "mesh.acl.agents:agent_authorizer",
         "unjudged_agent_rights": "mesh.acl.agents:unenforced_agent_authorizer",
     },
     "mesh.acl.commands": {"refused_operations": "mesh.acl.commands:denied_operations"},
+    "mesh.acl.rights": {"ALL_RIGHTS": "mesh.acl.rights:ALLOW_ALL", "Rights": "mesh.acl.rights:AclAuthorizer"},
     "mesh.authz.dry_run": {"JudgedEdge": "mesh.authz.dry_run:EvaluatedEdge", "judge": "mesh.authz.dry_run:evaluate"},
     "mesh.compat.json_fields": {
         "INTEGER_MAX": "mesh.traffic.fields:INTEGER_MAX",
@@ -718,6 +722,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "mesh.state.acl_copies": {"news": "mesh.state.acl_copies:next_updates"},
     "mesh.state.queries": {"_ANSWERERS": "mesh.state.queries:_HANDLERS"},
+    "mesh.state.watch": {"ACL_RIGHTS": "mesh.state.watch:ACL_PERMISSIONS"},
     "mesh.traffic.consul": {
         "Chain": "mesh.traffic.chain:Chain",
         "ChainTarget": "mesh.traffic.chain:ChainTarget",

@@ -13,7 +13,7 @@ import posixpath
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.effective.config import EffectiveConfig
 from mesh.gateways.compiler import served_by
 from mesh.gateways.model import Gateway, GatewaySet
@@ -30,7 +30,7 @@ from mesh.traffic.service_resources import service_label
 KeyUse = Literal["any", "gateway"]
 
 
-def require_key_permission(rights: Rights, proxy: Service, ref: CredentialRef) -> KeyUse:
+def require_key_permission(rights: AclAuthorizer, proxy: Service, ref: CredentialRef) -> KeyUse:
     """Return the use for which the token that registered the proxy may have the key, or raise PermissionDenied."""
     rights.require("service", "write", proxy.service)
     if ref.kind == INLINE_CERTIFICATE:
@@ -77,7 +77,7 @@ def file_key_rules(
     return {ref: FileKeyRule(to_use[ref], to_receive[ref]) for ref in files}
 
 
-def require_file_key(rights: Rights, ref: CredentialRef, needed: str) -> None:
+def require_file_key(rights: AclAuthorizer, ref: CredentialRef, needed: str) -> None:
     """Raise PermissionDenied unless the token has `needed`, a name from a `FileKeyRule`, or the file's permission."""
     if needed and not rights.actual.allows("service", "write", needed):
         rights.require("service", "write", _file_acl_name(ref))

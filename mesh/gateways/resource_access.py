@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.acl.entries import ROUTING_KINDS, require_intentions_kept, services_named_in
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import ConfigError, PermissionDenied
 from mesh.gateways.route_claims import ROUTE_PREFIXES, Claim, RouteClaims
 from mesh.model.acl import Resource
@@ -45,20 +45,20 @@ class _NeedsOperator(Exception):
     """A write that only mesh:write allows. The message is the reason."""
 
 
-def require_operator(rights: Rights, reason: str) -> None:
+def require_operator(rights: AclAuthorizer, reason: str) -> None:
     """Raise PermissionDenied, with the reason why it is needed, unless the caller has mesh:write."""
     if not rights.allows("mesh", "write"):
         is_team = rights.actual.allows_any("service", "write")  # mesh:write would give it the routes of all teams
         raise PermissionDenied(f"{rights.denial('mesh', 'write', suggests=not is_team)}\nReason: {reason}")
 
 
-def depends_on_other_entries(rights: Rights, command: Command) -> bool:
+def depends_on_other_entries(rights: AclAuthorizer, command: Command) -> bool:
     """Return whether a write to any other config entry or resource can change the decision about this one."""
     is_routing = isinstance(command, ConfigEntrySet) and command.entry.kind in ROUTING_KINDS
     return (is_routing or isinstance(command, EntriesApply)) and not rights.actual.allows("mesh", "write")
 
 
-def without_resources(stored: Entries, rights: Rights, command: EntriesApply) -> EntriesApply:
+def without_resources(stored: Entries, rights: AclAuthorizer, command: EntriesApply) -> EntriesApply:
     """Authorize the resources of a write, and return the rest of it. Raises PermissionDenied."""
     if rights.actual.allows("mesh", "write"):
         return command
@@ -72,7 +72,7 @@ def without_resources(stored: Entries, rights: Rights, command: EntriesApply) ->
 
 
 def require_resources(
-    stored: Entries, rights: Rights, written: Sequence[ConfigEntry], deleted: Iterable[str] = ()
+    stored: Entries, rights: AclAuthorizer, written: Sequence[ConfigEntry], deleted: Iterable[str] = ()
 ) -> None:
     """Raise PermissionDenied unless a caller without mesh:write may write these resources and delete those names."""
     claims, wanted, name = RouteClaims(stored), dict[Claim, str](), ""
@@ -98,7 +98,7 @@ def require_resources(
         require_operator(rights, f"{name.replace('/', ' ', 1)}: {error}")
 
 
-def require_redirects(stored: Entries, rights: Rights, written: Sequence[ConfigEntry]) -> None:
+def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[ConfigEntry]) -> None:
     """Raise PermissionDenied if config entries would lead a gateway's route on to a service of another team.
 
     service:read is enough to redirect a service's callers, because their own intentions still apply. A shared gateway
@@ -177,7 +177,7 @@ def _catalog_names(services: Iterable[ServiceRef]) -> Iterator[str]:
     return (name for one in services for name in (one.name, qualified_name(one.name, one.namespace)))
 
 
-def may_manage(rights: Rights, document: Document) -> bool:
+def may_manage(rights: AclAuthorizer, document: Document) -> bool:
     """Return whether a resource concerns only the services of a caller without mesh:write."""
     try:
         _require_services(rights.actual, document)
@@ -186,7 +186,7 @@ def may_manage(rights: Rights, document: Document) -> bool:
     return True
 
 
-def may_manage_service(rights: Rights, name: str) -> bool:
+def may_manage_service(rights: AclAuthorizer, name: str) -> bool:
     """Return whether a caller may write a local service, given as `api`, `api_shop` or `shop/api`."""
     namespace, _, service = name.rpartition("/")
     if not service or any(mark in service for mark in ".@~=*"):
@@ -207,24 +207,26 @@ def _as_applied(entry: ConfigEntry) -> Document:
     return document
 
 
-def _require_stored(rights: Rights, entry: ConfigEntry, claims: RouteClaims) -> set[Claim]:
+def _require_stored(authorizer: AclAuthorizer, entry: ConfigEntry, claims: RouteClaims) -> set[Claim]:
     try:
-        return _require_document(rights, document_of(entry), claims)
+        return _require_document(authorizer, document_of(entry), claims)
     except _NeedsOperator as error:
         raise _NeedsOperator(f"in the stored resource of this name, {error}") from None
 
 
-def _require_document(rights: Rights, document: Document, claims: RouteClaims) -> set[Claim]:
+def _require_document(authorizer: AclAuthorizer, document: Document, claims: RouteClaims) -> set[Claim]:
     """Authorize one version of a resource, and return the traffic that it takes at gateways."""
-    _require_services(rights, document)
+    _require_services(authorizer, document)
     # Every service is in `default` without any permission, so a gateway there has to allow routes explicitly.
-    is_trusted = fold(document.namespace) != DEFAULT_NAMESPACE or _has_namespace(rights, "service", DEFAULT_NAMESPACE)
+    is_trusted = fold(document.namespace) != DEFAULT_NAMESPACE or _has_namespace(
+        authorizer, "service", DEFAULT_NAMESPACE
+    )
     if problem := claims.closed_parent(document, trusts_own_namespace=is_trusted):
         raise _NeedsOperator(problem)
     return set(claims.of(document))
 
 
-def _require_services(rights: Rights, document: Document) -> None:
+def _require_services(authorizer: AclAuthorizer, document: Document) -> None:
     namespace = fold(document.namespace)
     if document.kind not in TEAM_KINDS:
         raise _NeedsOperator("this kind is not limited to one service or namespace")
@@ -239,10 +241,10 @@ def _require_services(rights: Rights, document: Document) -> None:
     resources: tuple[Resource, ...] = ("service", "intention") if document.kind in SECURITY_KINDS else ("service",)
     for resource in resources:
         for service in services:
-            _require_service(rights, resource, service)
-        if all(one.namespace != namespace for one in services) and not _has_namespace(rights, resource, namespace):
-            rights.require(resource, "write", _namespace_acl_name(namespace))
-            if rights is rights.actual:
+            _require_service(authorizer, resource, service)
+        if all(one.namespace != namespace for one in services) and not _has_namespace(authorizer, resource, namespace):
+            authorizer.require(resource, "write", _namespace_acl_name(namespace))
+            if authorizer is authorizer.actual:
                 raise _NeedsOperator("it concerns a whole namespace, and the token has exceptions for some services")
 
 
@@ -250,26 +252,26 @@ def _namespace_acl_name(namespace: str) -> str:
     return f"{ACL_PREFIX}{namespace}/resources"
 
 
-def _has_namespace(rights: Rights, resource: Resource, namespace: str) -> bool:
+def _has_namespace(authorizer: AclAuthorizer, resource: Resource, namespace: str) -> bool:
     """Return whether the token stands for a namespace. A rule for all services with an exception does not."""
-    actual = rights.actual
+    actual = authorizer.actual
     if actual.allows(resource, "write", ACL_PREFIX):
         return actual.allows_all(resource, "write")
     return actual.allows(resource, "write", _namespace_acl_name(namespace))
 
 
-def _require_service(rights: Rights, resource: Resource, service: ServiceRef) -> None:
+def _require_service(authorizer: AclAuthorizer, resource: Resource, service: ServiceRef) -> None:
     """Require the permission for a service, which the catalog may have as `api` or as `api_shop`."""
     if not service.name or any(mark in service.name for mark in "./@~"):
         raise _NeedsOperator(f"{service.name!r} is not a service of this cluster")
-    if _has_namespace(rights, resource, service.namespace):
+    if _has_namespace(authorizer, resource, service.namespace):
         return
     names = [service.name, qualified_name(service.name, service.namespace)]
-    if service.namespace != DEFAULT_NAMESPACE and not rights.actual.allows(resource, "write", ACL_PREFIX):
-        rights.require("service", "write", acl_name(service))  # the identity of both spellings
-        names = [next((name for name in names if rights.actual.allows(resource, "write", name)), service.name)]
+    if service.namespace != DEFAULT_NAMESPACE and not authorizer.actual.allows(resource, "write", ACL_PREFIX):
+        authorizer.require("service", "write", acl_name(service))  # the identity of both spellings
+        names = [next((name for name in names if authorizer.actual.allows(resource, "write", name)), service.name)]
     for name in dict.fromkeys(names):
-        rights.require(resource, "write", name)
+        authorizer.require(resource, "write", name)
 
 
 def _operator_field(document: Document) -> str:

@@ -27,7 +27,7 @@ from mesh.model.command import AclBootstrap, AclCopy, AclDelete, AclModeSet, Acl
 from mesh.names import fold
 from mesh.state.acl_copies import RecentChanges, counts_elsewhere
 from mesh.state.validation import require_json
-from mesh.state.watch import ACL, ACL_RIGHTS, WatchKey
+from mesh.state.watch import ACL, ACL_PERMISSIONS, WatchKey
 
 
 class AclTable:
@@ -91,7 +91,7 @@ class AclTable:
         changed.add(ACL)
         if not (is_token and is_new):
             self.rights_index = index
-            changed.add(ACL_RIGHTS)
+            changed.add(ACL_PERMISSIONS)
         if not is_token:
             self.links_index = index
         return True

@@ -62,7 +62,7 @@ from mesh.state.service_addresses import ADDRESS_KEYS, addressed_services, addre
 from mesh.state.store import Store
 from mesh.state.watch import (
     ACL,
-    ACL_RIGHTS,
+    ACL_PERMISSIONS,
     AUTOPILOT,
     COORDINATES,
     IMPORTS,
@@ -333,7 +333,7 @@ def _intention_default(store: Store, query: GetIntentionDefault) -> Reading[obje
 
 def _acl_mode(store: Store, query: GetAclMode) -> Reading[object]:
     del query
-    return _reading(store.acl.mode, store.acl.rights_index, ACL_RIGHTS)
+    return _reading(store.acl.mode, store.acl.rights_index, ACL_PERMISSIONS)
 
 
 def _mesh_gateways(store: Store, query: ListMeshGateways) -> Reading[object]:

@@ -39,7 +39,7 @@ REMOTE_CLUSTERS: WatchKey = ("remote-clusters",)
 PEERINGS: WatchKey = ("peerings",)
 IMPORTS: WatchKey = ("imports",)  # the names and protocols of imported services
 ACL: WatchKey = ("acl",)  # any ACL object, or the ACL mode
-ACL_RIGHTS: WatchKey = ("acl-rights",)  # changes that can affect an existing token's permissions
+ACL_PERMISSIONS: WatchKey = ("acl-rights",)  # changes that can affect an existing token's permissions
 
 
 def node_key(name: str) -> WatchKey:

@@ -16,7 +16,7 @@ import msgspec
 
 from mesh.errors import LimitExceeded, MeshError, Refused
 from mesh.model.slices import ResultT, Sliced, finished
-from mesh.state.watch import ACL_RIGHTS, Registration, WatchKey, WatchRegistry
+from mesh.state.watch import ACL_PERMISSIONS, Registration, WatchKey, WatchRegistry
 from mesh.subscriptions.feed import Changes, Feed, Result
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, TOPICS, Rejection, Request, Subscribe, Topic, digest_of
 from mesh.subscriptions.topics import is_subscribable
@@ -141,7 +141,7 @@ class Publisher:
         self._must_authorize = False
         self.counters: Counter[str] = Counter()
         """The numbers of `snapshots`, `resumptions`, `updates` and `rejections` sent."""
-        self.watchers.register((ACL_RIGHTS,), self.reauthorize)
+        self.watchers.register((ACL_PERMISSIONS,), self.reauthorize)
 
     @property
     def topic_count(self) -> int:

@@ -188,8 +188,8 @@ def test_a_services_own_token_registers_that_service_and_its_sidecar(agent):
     assert agent.ask("PUT", "agent/service/register", web, sidecar).status == 200
     assert agent.ask("GET", "agent/connect/ca/leaf/web", web).status == 200
     assert agent.ask("GET", "agent/connect/ca/leaf/db", web).status == 403
-    rights = 'service "db" { policy = "write" }'
-    db = agent.token(rights)
+    authorizer = 'service "db" { policy = "write" }'
+    db = agent.token(authorizer)
     assert agent.ask("PUT", "agent/service/register", db, {"Name": "db", "ID": "db-2", "Port": 81}).status == 200
     assert agent.ask("PUT", "agent/service/register", db, {"Name": "db", "ID": "web-2", "Port": 81}).status == 403
     proxy = {"Kind": "connect-proxy", "Name": "edge", "Port": 82, "Proxy": {"DestinationServiceName": "db"}}

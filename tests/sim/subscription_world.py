@@ -62,13 +62,13 @@ class Replica:
 
     def ordinary_read(self, topic: Topic) -> object:
         """Return what the topic's token gets from a read that is no subscription, or DENIED."""
-        rights = self.guard.known(Principal(topic.token, agent="some-node"), topic.query)
-        if rights is None:
+        authorizer = self.guard.known(Principal(topic.token, agent="some-node"), topic.query)
+        if authorizer is None:
             return DENIED
         reading = queries.run(self.store, topic.query)
         try:
             value = self.guard.seen(
-                rights, topic.query, q.IndexedResult(reading.value, q.ReadMeta(reading.index))
+                authorizer, topic.query, q.IndexedResult(reading.value, q.ReadMeta(reading.index))
             ).value
         except MeshError:
             return DENIED

@@ -23,7 +23,7 @@ from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
 from agent.telemetry.metrics import MetricsForm
 from agent.telemetry.openmetrics import CONTENT_TYPE, OPENMETRICS, Example, as_openmetrics
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.coordinate import Coordinate
 from mesh.errors import Code, InvalidRequest, Refused
 from mesh.gossip.members import Member
@@ -396,9 +396,9 @@ class AgentApi(Endpoints):
         return self._wan if request.params.flag("wan") else self._gossip
 
 
-def _is_seen(rights: Rights, member: Member) -> bool:
+def _is_seen(authorizer: AclAuthorizer, member: Member) -> bool:
     """Return whether the caller has `node:read` on the node of a gossip member.
 
     In the WAN pool, a member's name ends with `.<datacenter>`. That suffix is removed to get the node name.
     """
-    return rights.allows("node", "read", member.name.removesuffix(f".{member.tags.get('dc')}"))
+    return authorizer.allows("node", "read", member.name.removesuffix(f".{member.tags.get('dc')}"))

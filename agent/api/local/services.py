@@ -45,7 +45,7 @@ from agent.parsing.strict_json import Fields
 from agent.services.local_state import LocalState, unknown_check, unknown_service
 from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import InvalidRequest, NotFound
 from mesh.health import AggregatedStatus, aggregate
 from mesh.model.catalog import Service
@@ -155,11 +155,11 @@ class AgentServicesApi(Endpoints):
         answer=dict[str, answers.AgentService],
     )
     async def _list_services(self, request: ApiRequest) -> ApiResponse:
-        rights = request.rights
+        authorizer = request.rights
         services = {
             one.service_id: self._service_json(one)
             for one in self._state.services()
-            if rights.allows("service", "read", one.service)
+            if authorizer.allows("service", "read", one.service)
         }
         # Filter expressions need every field, while the response omits empty ones.
         complete = {key: {"Proxy": {}, "Connect": {}} | json_form for key, json_form in services.items()}
@@ -253,7 +253,7 @@ class AgentServicesApi(Endpoints):
         await self._written()
         return ApiResponse(headers=warning_headers(f"service {definition.service.service_id}", notices))
 
-    def _require_check(self, rights: Rights, check_id: str) -> None:
+    def _require_check(self, authorizer: AclAuthorizer, check_id: str) -> None:
         """Raise an error if the health check does not exist, or if the caller lacks the permission to change it.
 
         The error for an unknown check is raised immediately, because another caller may be in the middle of registering
@@ -262,7 +262,7 @@ class AgentServicesApi(Endpoints):
         check = self._state.check(check_id)
         if check is None:
             raise unknown_check(check_id)
-        self._state.tenants.require_service(check.service_id, rights)
+        self._state.tenants.require_service(check.service_id, authorizer)
 
     @route(
         "PUT /v1/agent/service/deregister/:id",
@@ -401,7 +401,9 @@ class AgentServicesApi(Endpoints):
         worst = max((status for status, _ in found), key=lambda status: _WORSE[status])
         return _verdict(request, _HEALTH_CODES[worst], worst, [json_form for _, json_form in found])
 
-    def _health(self, service: Service, rights: Rights) -> tuple[AggregatedStatus, answers.AgentServiceHealth]:
+    def _health(
+        self, service: Service, authorizer: AclAuthorizer
+    ) -> tuple[AggregatedStatus, answers.AgentServiceHealth]:
         """Return the combined status of a service's checks and its node's checks, and the JSON body that reports it.
 
         The status covers all of these checks, but the body lists only those that the caller may read.
@@ -411,16 +413,16 @@ class AgentServicesApi(Endpoints):
         json_form: answers.AgentServiceHealth = {
             "AggregatedStatus": status,
             "Service": self._service_json(service),
-            "Checks": [check_json(check) for check in checks if _sees_check(rights, check)],
+            "Checks": [check_json(check) for check in checks if _sees_check(authorizer, check)],
         }
         return status, json_form
 
 
-def _sees_check(rights: Rights, check: Check) -> bool:
+def _sees_check(authorizer: AclAuthorizer, check: Check) -> bool:
     """Return whether the caller may read a check: `service:read` for a service check, otherwise `node:read`."""
     if check.service_id:
-        return rights.allows("service", "read", check.service_name)
-    return rights.allows("node", "read", check.node)
+        return authorizer.allows("service", "read", check.service_name)
+    return authorizer.allows("node", "read", check.node)
 
 
 def _verdict(request: ApiRequest, status: int, reason: str, value: object) -> ApiResponse:

@@ -82,14 +82,14 @@ class AgentTokensApi(Endpoints):
         requested = request.json()
         if not isinstance(requested, list) or len(requested) > QUESTIONS_MAX:
             raise InvalidRequest(f"the request body must be a list of at most {QUESTIONS_MAX} permissions to check")
-        rights = request.rights
+        authorizer = request.rights
         found: list[Question] = []
         for item in requested:
             fields = Fields(item, ("Resource", "Segment", "Access", "Namespace", "Partition"))
             resource, access, name = fields.text("Resource"), fields.text("Access"), fields.text("Segment")
             if resource not in RESOURCES or access not in get_args(Access):
                 raise InvalidRequest(f"invalid permission: Resource {resource[:32]!r} with Access {access[:32]!r}")
-            allow = rights.allows(resource, cast(Access, access), name)
+            allow = authorizer.allows(resource, cast(Access, access), name)
             found.append({"Resource": resource, "Segment": name, "Access": access, "Allow": allow})
             if not name:
                 del found[-1]["Segment"]

@@ -49,7 +49,7 @@ class AuditLog:
 
         `token` is its ACL secret, and `client` its source address.
         """
-        rights = self._lookup.known(Principal(token or self._lookup.default_token()))
+        authorizer = self._lookup.known(Principal(token or self._lookup.default_token()))
         headers = dict(head.headers)
         denied = response.status in _DENIAL_STATUSES or (CODE_HEADER, Code.PERMISSION_DENIED) in response.headers
         path = head.path.decode("utf-8", "backslashreplace")
@@ -59,7 +59,7 @@ class AuditLog:
             "id": self._runtime.new_uuid(),
             "version": "1",
             "type": "HTTPEvent",
-            "auth": {"accessor_id": "" if rights is None else rights.accessor},
+            "auth": {"accessor_id": "" if authorizer is None else authorizer.accessor},
             "request": {
                 "operation": head.method.decode("latin-1"),
                 "endpoint": shown(path, succeeded=response.status == _DONE),

@@ -14,7 +14,7 @@ from agent.http.permission import Precheck
 from agent.http.request import ApiRequest, ApiResponse, Reply, Route
 from agent.rpc.calls import Principal
 from agent.state.guard import AuthorizerLookup
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Recording
 
 NAMED_BODY_BYTES_MAX: Final = 8 * 1024  # up to this body size, a denial names the requested object
@@ -34,23 +34,23 @@ def _prechecked(route: Route, precheck: Precheck, lookup: AuthorizerLookup, data
     def handler(request: ApiRequest) -> Reply:
         if request.params.datacenter() not in ("", datacenter):
             return inner(request)  # a token can have other permissions there
-        speaker = Principal(request.token or lookup.default_token())
-        rights = lookup.known(speaker)
-        if rights is None:
-            return late(request, speaker)
-        _check(precheck, rights, request)
+        principal = Principal(request.token or lookup.default_token())
+        authorizer = lookup.known(principal)
+        if authorizer is None:
+            return late(request, principal)
+        _check(precheck, authorizer, request)
         return inner(request)
 
-    async def late(request: ApiRequest, speaker: Principal) -> ApiResponse:
-        _check(precheck, await lookup.rights(speaker), request)
+    async def late(request: ApiRequest, principal: Principal) -> ApiResponse:
+        _check(precheck, await lookup.rights(principal), request)
         reply = inner(request)
         return reply if isinstance(reply, ApiResponse) else await reply
 
     return replace(route, handler=handler)
 
 
-def _check(precheck: Precheck, rights: Rights, request: ApiRequest) -> None:
-    if rights is ALL_RIGHTS or isinstance(rights, Recording):  # warn mode would record a need for all names
+def _check(precheck: Precheck, rights: AclAuthorizer, request: ApiRequest) -> None:
+    if rights is ALLOW_ALL or isinstance(rights, Recording):  # warn mode would record a need for all names
         return
     if any(rights.allows_any(resource, precheck.access) for resource in precheck.resources):
         return

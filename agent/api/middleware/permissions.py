@@ -8,7 +8,7 @@ from agent.http.permission import AGENT, ALL, Need, Permission
 from agent.http.request import ApiRequest, ApiResponse, Handler, Reply, Route
 from agent.rpc.calls import Principal
 from agent.state.guard import AuthorizerLookup
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 
 
 def permission_of(route: Route) -> Permission:
@@ -26,7 +26,7 @@ def guarded(routes: Iterable[Route], judge: AuthorizerLookup, node: str) -> tupl
     return tuple(_guarded(route, permission_of(route), judge, node) for route in routes)
 
 
-def require_needs(needs: Iterable[Need], rights: Rights, request: ApiRequest, node: str) -> None:
+def require_needs(needs: Iterable[Need], rights: AclAuthorizer, request: ApiRequest, node: str) -> None:
     """Raise PermissionDenied if the caller's permissions, `rights`, lack any of the permissions listed in `needs`.
 
     `node` is this agent's node name, for the permissions that apply to the agent itself.
@@ -50,23 +50,23 @@ def _guarded(route: Route, permission: Permission, lookup: AuthorizerLookup, nod
     def speaker(request: ApiRequest) -> Principal:
         return Principal(request.token or lookup.default_token())
 
-    def require(request: ApiRequest, rights: Rights) -> None:
-        if rights is not ALL_RIGHTS:
-            require_needs(needs, rights, request, node)
+    def require(request: ApiRequest, authorizer: AclAuthorizer) -> None:
+        if authorizer is not ALLOW_ALL:
+            require_needs(needs, authorizer, request, node)
 
     def admit(request: ApiRequest) -> None:
-        rights = lookup.known(speaker(request))
-        if rights is not None:
-            require(request, rights)
+        authorizer = lookup.known(speaker(request))
+        if authorizer is not None:
+            require(request, authorizer)
 
     def handler(request: ApiRequest) -> Reply:
         if permission.where == "local handler" and request.params.datacenter():
             return inner(request)  # the token may be unknown here
-        rights = lookup.known(speaker(request))
-        if rights is None:
+        authorizer = lookup.known(speaker(request))
+        if authorizer is None:
             return late(request)
-        require(request, rights)
-        request.rights = rights
+        require(request, authorizer)
+        request.rights = authorizer
         return inner(request)
 
     async def late(request: ApiRequest) -> ApiResponse:

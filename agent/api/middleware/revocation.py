@@ -132,8 +132,8 @@ class _Revocable:
 
         For routes whose handler does its own ACL check, any change to the token's permissions raises PermissionDenied.
         """
-        rights = grant.require()
+        authorizer = grant.require()
         if self._permission.where != "handler":
-            require_needs(self._permission.needs, rights, request, self._node)
-        elif rights is not request.rights:
+            require_needs(self._permission.needs, authorizer, request, self._node)
+        elif authorizer is not request.rights:
             raise PermissionDenied("Permission denied: the token's permissions have changed; send the request again")

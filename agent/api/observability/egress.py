@@ -53,12 +53,12 @@ class EgressApi(Endpoints):
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
-        service, rights = fold(request.params.get("service")), request.rights
+        service, authorizer = fold(request.params.get("service")), request.rights
         gathered = await self._gather(MetricsRequest(egress=True))
         rows = None if gathered.signals is None else gathered.signals.egress  # None: the leader is too old
         missing = gathered.missing if rows is not None else (*gathered.answered, *gathered.missing)
         json_form: ObservedEgress = {
-            "Missing": list(visible_nodes(rights, missing)),
+            "Missing": list(visible_nodes(authorizer, missing)),
             "Hosts": [
                 {
                     "Service": row.key.caller,
@@ -71,7 +71,7 @@ class EgressApi(Endpoints):
                     "LastAt": rfc3339(row.last_at_s),
                 }
                 for row in rows or ()
-                if service in ("", fold(row.key.caller)) and rights.allows("service", "read", row.key.caller)
+                if service in ("", fold(row.key.caller)) and authorizer.allows("service", "read", row.key.caller)
             ],
         }
         return json_response(json_form)

@@ -19,7 +19,7 @@ from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import EdgesGathered
 from agent.system.runtime import Runtime
 from mesh.acl.changes import may_see
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import InvalidRequest
 from mesh.model.change import ChangeKind, Journal, concerns
 from mesh.model.destinations import is_label_of, split_label
@@ -139,7 +139,7 @@ class SignalsApi(Endpoints):
         self._gather = gather
         self._journal = journal
         self._runtime = runtime
-        self._recent: dict[tuple[int, str], tuple[float, Rights, ApiResponse]] = {}
+        self._recent: dict[tuple[int, str], tuple[float, AclAuthorizer, ApiResponse]] = {}
 
     @route(
         "GET /v1/mesh/traffic",
@@ -167,20 +167,20 @@ class SignalsApi(Endpoints):
         if not WINDOW_S_MIN <= window_s <= WINDOW_S_MAX:
             raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
         gathered = await self._gather(MetricsRequest(window_s))
-        signals, rights = _signals(gathered), request.rights
-        edges = _seen(map(without_denied_failures, signals.edges), rights)
+        signals, authorizer = _signals(gathered), request.rights
+        edges = _seen(map(without_denied_failures, signals.edges), authorizer)
         service = fold(request.params.get("service"))
         expiry = {
             name: _moment(end)
             for name, end in sorted(signals.certificate_ends.items())
-            if service in ("", fold(name)) and rights.allows("service", "read", name)
+            if service in ("", fold(name)) and authorizer.allows("service", "read", name)
         }
         not_listening: list[SilentApplication] = [
             {"Service": one.service, "Node": one.node, "Address": one.address}
             for one in signals.silent
             if service in ("", fold(one.service))
-            and rights.allows("service", "read", one.service)
-            and rights.allows("node", "read", one.node)
+            and authorizer.allows("service", "read", one.service)
+            and authorizer.allows("node", "read", one.node)
         ]
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
@@ -212,8 +212,8 @@ class SignalsApi(Endpoints):
     )
     async def _history(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
-        service, rights = request.params.get("service"), request.rights
-        may_count = _may_read(rights, service) if service else rights.allows_all("service", "read")
+        service, authorizer = request.params.get("service"), request.rights
+        may_count = _may_read(authorizer, service) if service else authorizer.allows_all("service", "read")
         gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
         changes = (await self._journal()).changes
         json_form: History = {
@@ -237,7 +237,7 @@ class SignalsApi(Endpoints):
                     "Status": one.status,
                 }
                 for one in reversed(changes)
-                if concerns(one, service) and may_see(rights, one)
+                if concerns(one, service) and may_see(authorizer, one)
             ],
         }
         return json_response(json_form)
@@ -247,32 +247,32 @@ def _signals(gathered: EdgesGathered) -> Signals:
     return gathered.signals or Signals()
 
 
-def _missing(gathered: EdgesGathered, rights: Rights) -> list[str]:
+def _missing(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
     """Return the names of the nodes that reported no traffic metrics, limited to those that the caller may read.
 
     A leader of an older release does not collect traffic metrics. In that case, every node counts as missing.
     """
     missing = gathered.missing if gathered.signals is not None else (*gathered.answered, *gathered.missing)
-    return [node for node in sorted(missing) if rights.allows("node", "read", node)]
+    return [node for node in sorted(missing) if authorizer.allows("node", "read", node)]
 
 
-def _seen(edges: Iterable[EdgeSignals], rights: Rights) -> tuple[EdgeSignals, ...]:
+def _seen(edges: Iterable[EdgeSignals], authorizer: AclAuthorizer) -> tuple[EdgeSignals, ...]:
     """Filter traffic metrics to the pairs of source and destination on which the caller has `service:read`.
 
     An empty or wildcard source needs no permission.
     """
-    if rights.allows_all("service", "read"):
+    if authorizer.allows_all("service", "read"):
         return tuple(edges)
     return tuple(
         edge
         for edge in edges
-        if _may_read(rights, edge.destination) and (edge.source in ("", "*") or _may_read(rights, edge.source))
+        if _may_read(authorizer, edge.destination) and (edge.source in ("", "*") or _may_read(authorizer, edge.source))
     )
 
 
-def _may_read(rights: Rights, label: str) -> bool:
+def _may_read(authorizer: AclAuthorizer, label: str) -> bool:
     """Authorize a service of any cluster by its name, as for its imported instances."""
-    return rights.allows("service", "read", split_label(label)[0])
+    return authorizer.allows("service", "read", split_label(label)[0])
 
 
 def _percentiles(latencies: Sequence[int]) -> tuple[float | None, float | None, bool]:

@@ -23,7 +23,7 @@ from agent.sidecars.chain_check import check_chains, check_rules
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
 from mesh.acl.entries import require_write
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import Code, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.model.command import ConfigEntryDelete, ConfigEntrySet
@@ -49,8 +49,8 @@ class EmptyObject(TypedDict):
     """An empty object."""
 
 
-def _deny_entry(rights: Rights, request: ApiRequest) -> None:
-    require_write(rights, peek(request, "Kind"), peek(request, "Name"), None)
+def _deny_entry(authorizer: AclAuthorizer, request: ApiRequest) -> None:
+    require_write(authorizer, peek(request, "Kind"), peek(request, "Name"), None)
 
 
 class ConfigApi(StateFamily):

@@ -21,7 +21,7 @@ from agent.sidecars.chain_check import check_rules
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.authz import authorize
 from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
@@ -51,8 +51,8 @@ class IntentionCheck(TypedDict):
     Allowed: Annotated[bool, "True if the connection is allowed"]
 
 
-def _deny_intention(rights: Rights, request: ApiRequest) -> None:
-    rights.require("intention", "write", request.params.get("destination").rpartition("/")[2])
+def _deny_intention(authorizer: AclAuthorizer, request: ApiRequest) -> None:
+    authorizer.require("intention", "write", request.params.get("destination").rpartition("/")[2])
 
 
 class IntentionsApi(StateFamily):

@@ -156,7 +156,7 @@ class RequestExplanation(TypedDict):
     ]
 
 
-_WRITE_PRECHECK = Precheck(("mesh", "service", "intention"), lambda rights, _: rights.require("mesh", "write"))
+_WRITE_PRECHECK = Precheck(("mesh", "service", "intention"), lambda authorizer, _: authorizer.require("mesh", "write"))
 
 
 class ResourcesApi(StateFamily):
@@ -535,9 +535,9 @@ class ResourcesApi(StateFamily):
         """Return the resources that a caller without mesh:read may write."""
         options = request.read_options()
         result = await self._agents_own.read(ListConfigEntries(RESOURCE), options)
-        rights, rows = request.rights, result.value
+        authorizer, rows = request.rights, result.value
         own = await computed(
-            {}, lambda: tuple(one for one in rows if may_manage(rights, document_of(one))), rows=len(rows)
+            {}, lambda: tuple(one for one in rows if may_manage(authorizer, document_of(one))), rows=len(rows)
         )
         return own, ReadResult(replace(result.meta, is_less=len(own) < len(rows) and bool(request.token)), options)
 
@@ -569,8 +569,8 @@ def _is_team(request: ApiRequest, access: Literal["read", "write"]) -> bool:
 
 def _reads_own(request: ApiRequest) -> bool:
     """Return whether the agent filters resources for the caller, instead of the servers."""
-    rights = request.rights
-    return rights is rights.actual and _is_team(request, "read") and rights.allows_any("service", "write")
+    authorizer = request.rights
+    return authorizer is authorizer.actual and _is_team(request, "read") and authorizer.allows_any("service", "write")
 
 
 def _require_own_service(request: ApiRequest, service: str) -> None:

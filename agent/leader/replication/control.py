@@ -13,7 +13,7 @@ from agent.leader.replication.follower import ResultT as ResultT
 from agent.leader.token_copies import TokenCopies
 from agent.rpc.calls import ReplicationCall, ReplicationReport
 from mesh.acl.entries import may_read
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import DatacenterAway, Refused
 from mesh.model.command import EntriesApply, IntentionDelete, ReplicationSet
 from mesh.state import overrides
@@ -31,7 +31,7 @@ class ReplicationControl:
         store: Store,
         follower: EntryFollower,
         verify: Callable[[], Awaitable[None]],
-        rights: Callable[[ReplicationCall], Awaitable[Rights]],
+        rights: Callable[[ReplicationCall], Awaitable[AclAuthorizer]],
         *,
         datacenter: str,
         unix_time_s: Callable[[], float],
@@ -46,7 +46,7 @@ class ReplicationControl:
         self._tokens = tokens
         self._pauses = (follower.pause,) if tokens is None else (tokens.pause, follower.pause)
         self._verify = verify
-        self._rights = rights
+        self._authorizer = rights
         self._datacenter = datacenter
         self._unix_time_s = unix_time_s
 
@@ -61,7 +61,7 @@ class ReplicationControl:
                 f"datacenter {self._datacenter} is not a secondary: run this in one whose `primary_datacenter` names "
                 "another datacenter"
             )
-        rights = await self._rights(call)  # now, because resuming may delete the caller's token
+        authorizer = await self._authorizer(call)  # now, because resuming may delete the caller's token
         if call.action == "resume":
             with trio.move_on_after(FIRST_BATCH_S):
                 async with trio.open_nursery() as nursery:
@@ -80,7 +80,7 @@ class ReplicationControl:
             report = await self._preview(report, of_resume=call.action == "preview-resume")
         elif self._store.replicas.rows:
             report = await in_thread(partial(_with_overrides, report, overrides.entries_copy(self._store)))
-        return _visible(report, rights)
+        return _visible(report, authorizer)
 
     async def _drop_identical(self) -> None:
         """Delete the overrides that have no effect now, and would hide the primary's later changes."""
@@ -130,10 +130,10 @@ def _with_overrides(report: ReplicationReport, store: Store) -> ReplicationRepor
     return replace(report, entries=len(store.replicas.rows), overrides=overrides.overrides(store), hidden=hidden)
 
 
-def _visible(report: ReplicationReport, rights: Rights) -> ReplicationReport:
+def _visible(report: ReplicationReport, authorizer: AclAuthorizer) -> ReplicationReport:
     return replace(
         report,
-        overrides=tuple(one for one in report.overrides if may_read(rights, one.kind, one.name)),
-        hidden=tuple(one for one in report.hidden if may_read(rights, one.kind, one.name)),
-        changes=tuple(one for one in report.changes if may_read(rights, one.kind, one.name)),
+        overrides=tuple(one for one in report.overrides if may_read(authorizer, one.kind, one.name)),
+        hidden=tuple(one for one in report.hidden if may_read(authorizer, one.kind, one.name)),
+        changes=tuple(one for one in report.changes if may_read(authorizer, one.kind, one.name)),
     )

@@ -104,9 +104,9 @@ class ClientBackend(RemoteBackend):
     async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, from a subscription if possible."""
         is_alone = self._servers.preferred() is None and self.is_alone()
-        if self._views is not None and not self._speaker.prepared and not is_alone:
+        if self._views is not None and not self._principal.prepared and not is_alone:
             until = trio.current_time() + options.wait_s
-            result = await self._views.read(query, options, self._speaker.token)
+            result = await self._views.read(query, options, self._principal.token)
             if result is not None:
                 return result
             if isinstance(query, ListScopedEntries) and not self._views.is_offered:
@@ -117,9 +117,9 @@ class ClientBackend(RemoteBackend):
 
     def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if a subscription has it, or else None."""
-        if self._views is None or self._speaker.prepared:
+        if self._views is None or self._principal.prepared:
             return None
-        return self._views.at_once(query, options, self._speaker.token)
+        return self._views.at_once(query, options, self._principal.token)
 
     def on_behalf(self, token: str) -> Self:
         """Return a backend whose calls are authorized and filtered with this ACL token."""
@@ -132,9 +132,9 @@ class ClientBackend(RemoteBackend):
         elsewhere = ElsewhereBackend(
             name, self._call_elsewhere, home=self, hold_s=self._hold_s, wan_addresses=self._wan_addresses
         )
-        if self._speaker.prepared:
-            elsewhere = elsewhere.for_prepared(self._speaker.prepared)
-        return elsewhere if self._speaker.token is None else elsewhere.on_behalf(self._speaker.token)
+        if self._principal.prepared:
+            elsewhere = elsewhere.for_prepared(self._principal.prepared)
+        return elsewhere if self._principal.token is None else elsewhere.on_behalf(self._principal.token)
 
     async def _call_elsewhere(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
         return await self._call(CALLS.encode(call), timeout_s=timeout_s, repeatable=repeatable)

@@ -38,19 +38,19 @@ class RemoteBackend(RpcBackend):
     def __init__(self, hold_s: float) -> None:
         """Create the backend. `hold_s` is how long a read is retried after its connection breaks."""
         self._hold_s = hold_s
-        self._speaker = OWN
+        self._principal = OWN
         self._results = ResultReceiver()
 
     def on_behalf(self, token: str) -> Self:
         """Return a backend whose calls are authorized and filtered with this ACL token."""
         found = copy(self)
-        found._speaker = replace(self._speaker, token=token)
+        found._principal = replace(self._principal, token=token)
         return found
 
     def for_prepared(self, query_id: str) -> Self:
         """Return a backend whose reads use the prepared query's ACL token, if the query has one."""
         found = copy(self)
-        found._speaker = replace(self._speaker, prepared=query_id)
+        found._principal = replace(self._principal, prepared=query_id)
         return found
 
     @abstractmethod
@@ -67,8 +67,8 @@ class RemoteBackend(RpcBackend):
     async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
         timeout_s = RPC_TIMEOUT_S + call.wait_s
-        if self._speaker is not OWN:
-            call = call.said_by(self._speaker)
+        if self._principal is not OWN:
+            call = call.said_by(self._principal)
         return decode_result(
             call, await self._call(CALLS.encode(call), timeout_s=timeout_s, repeatable=call.repeatable)
         )
@@ -94,7 +94,7 @@ class RemoteBackend(RpcBackend):
             timeout_s = RPC_TIMEOUT_S + remaining_s * (1 + WAIT_JITTER_SHARE)
             try:
                 return await self._results.read(
-                    query, self._speaker, partial(self._read_part, query, read_options, timeout_s)
+                    query, self._principal, partial(self._read_part, query, read_options, timeout_s)
                 )
             except OutcomeUnknown:
                 # The connection broke, possibly during a long wait. Continue the wait on the next server.
@@ -106,7 +106,7 @@ class RemoteBackend(RpcBackend):
     def _read_part(
         self, query: ReadQuery[object], options: ReadOptions, timeout_s: float, part: Part
     ) -> Awaitable[bytes]:
-        call = encode_read(query, options, forwarded=False, speaker=self._speaker, part=part)
+        call = encode_read(query, options, forwarded=False, speaker=self._principal, part=part)
         return self._call(call, timeout_s=timeout_s, repeatable=False)
 
     def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:

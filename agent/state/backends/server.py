@@ -59,7 +59,7 @@ from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, ELSEWHERE
 from mesh.acl.commands import writer_of
-from mesh.acl.rights import ALL_RIGHTS, Rights, only_in
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
 from mesh.gateways.resource_access import depends_on_other_entries
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
@@ -82,7 +82,7 @@ WRITE_ATTEMPTS_MAX = 16  # a write is authorized again if the entry that it repl
 TOKENS_MAX = 4096  # size of the cache of per-token backends
 
 KNOWN_S = 0.1  # time for which cached permissions skip the token expiry check
-_Known: TypeAlias = tuple[int, float, Rights] | None  # (ACL index, valid until, permissions)
+_Known: TypeAlias = tuple[int, float, AclAuthorizer] | None  # (ACL index, valid until, permissions)
 
 _LOCAL_ONLY = (
     ElsewhereCall,
@@ -129,7 +129,7 @@ class ServerBackend(RpcBackend):
         """
         self._overload = overload
         self._open_requests = open_requests
-        self._speaker = OWN
+        self._principal = OWN
         self._for_tokens: dict[str, Self] = {}
         self._guard = guard
         self._default_token = guard.default_token
@@ -177,8 +177,8 @@ class ServerBackend(RpcBackend):
 
     async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
-        if self._speaker is not OWN:
-            call = call.said_by(self._speaker)
+        if self._principal is not OWN:
+            call = call.said_by(self._principal)
         handler = self._handlers[type(call)]
         here = cast(Callable[[], Awaitable[QueryResultT]], partial(self._handle_locally, handler.by, call))
         if not isinstance(call, LeaderCall) or call.suits_any_server or handler.has(call):
@@ -192,42 +192,42 @@ class ServerBackend(RpcBackend):
 
     async def write(self, call: ApplyCall) -> CommandResult:
         """Authorize a caller's write and commit it. This server must be the leader."""
-        rights = await self._guard.rights(call.asker, call.command)
-        if not depends_on_other_entries(rights, call.command):
-            return await self._write(rights, call)
-        self._guard.refusal(rights, call.command)  # a denied write must not take a turn
+        authorizer = await self._guard.rights(call.asker, call.command)
+        if not depends_on_other_entries(authorizer, call.command):
+            return await self._write(authorizer, call)
+        self._guard.refusal(authorizer, call.command)  # a denied write must not take a turn
         async with self._writes.exclusive_entries():
             return await self._write(await self._guard.rights(call.asker, call.command), call)
 
-    async def _write(self, rights: Rights, call: ApplyCall) -> CommandResult:
+    async def _write(self, authorizer: AclAuthorizer, call: ApplyCall) -> CommandResult:
         for _ in range(WRITE_ATTEMPTS_MAX):
-            admitted = self._guard.admit(rights, call.command)
+            admitted = self._guard.admit(authorizer, call.command)
             if isinstance(admitted, CommandResult):  # a read of the state, which on a new leader may be behind its log
                 await self._reads.verify(ReadOptions())
-                admitted = self._guard.admit(rights, call.command)
+                admitted = self._guard.admit(authorizer, call.command)
             if isinstance(admitted, CommandResult):
-                return self._guard.seen_of_result(rights, admitted)
+                return self._guard.seen_of_result(authorizer, admitted)
             result = await self._writes.apply(admitted)
             is_pinned = admitted is not call.command and isinstance(admitted, ConfigEntrySet | ConfigEntryDelete)
             if not (is_pinned and isinstance(result, Applied) and not result.ok):
-                return self._guard.seen_of_result(rights, result)
-            rights = await self._guard.rights(call.asker, call.command)
+                return self._guard.seen_of_result(authorizer, result)
+            authorizer = await self._guard.rights(call.asker, call.command)
         raise LimitExceeded(f"other writes changed the config entry during {WRITE_ATTEMPTS_MAX} attempts; try again")
 
     async def _gather_edges(self, edges: EdgeBoard, call: EdgesGatherCall) -> EdgesGathered:
         """Collect traffic data from all agents, and return the parts that the caller's ACL token may read."""
         gathered = await edges.gather(call, self._pools.alive_nodes)
-        rights = await self._guard.rights(call.asker, call)
-        if rights is ALL_RIGHTS:
+        authorizer = await self._guard.rights(call.asker, call)
+        if authorizer is ALLOW_ALL:
             return gathered
-        gathered = replace(gathered, listeners=visible_listeners(rights, gathered.listeners))
+        gathered = replace(gathered, listeners=visible_listeners(authorizer, gathered.listeners))
         if call.asker.token is None:  # an agent filters for its callers itself
             return gathered
         return replace(
             gathered,
-            answered=visible_nodes(rights, gathered.answered),
-            missing=visible_nodes(rights, gathered.missing),
-            reports=visible_reports(rights, gathered.reports),
+            answered=visible_nodes(authorizer, gathered.answered),
+            missing=visible_nodes(authorizer, gathered.missing),
+            reports=visible_reports(authorizer, gathered.reports),
             proxies=(),  # a token reads them with ProxyStatusCall
         )
 
@@ -242,7 +242,7 @@ class ServerBackend(RpcBackend):
         found = self._for_tokens.get(token)
         if found is None:
             found = copy(self)
-            found._speaker, found._known = Principal(token), None
+            found._principal, found._known = Principal(token), None
             if len(self._for_tokens) >= TOKENS_MAX:
                 self._for_tokens.clear()
             self._for_tokens[token] = found
@@ -251,7 +251,7 @@ class ServerBackend(RpcBackend):
     def for_prepared(self, query_id: str) -> Self:
         """Return a backend whose reads use the prepared query's ACL token, if the query has one."""
         found = copy(self)
-        found._speaker, found._known = self._guard.of_prepared(Principal(prepared=query_id)), None
+        found._principal, found._known = self._guard.of_prepared(Principal(prepared=query_id)), None
         return found
 
     async def apply(self, command: Command) -> CommandResult:
@@ -263,9 +263,9 @@ class ServerBackend(RpcBackend):
 
         Returns False if nothing was started; the caller must then await `apply` instead.
         """
-        rights = self._rights_at_hand(command)
+        authorizer = self._cached_authorizer(command)
         try:
-            if rights is None or self._guard.admit(rights, command) is not command:
+            if authorizer is None or self._guard.admit(authorizer, command) is not command:
                 return False
         except PermissionDenied:
             return False  # the fallback to `apply` raises the error
@@ -277,24 +277,24 @@ class ServerBackend(RpcBackend):
 
     async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, blocking if `options.min_index` > 0."""
-        until, speaker = self._reads.until(options), self._speaker
+        until, principal = self._reads.until(options), self._principal
 
         def attempt() -> Awaitable[IndexedResult[QueryResultT]]:
             if self._reads.may_answer(options):
-                return self._read_here(query, options, speaker, until)
-            return self._results.read(query, speaker, partial(self._read_at_leader, query, options, speaker, until))
+                return self._read_here(query, options, principal, until)
+            return self._results.read(query, principal, partial(self._read_at_leader, query, options, principal, until))
 
         return await self._leader.hold(attempt, forwarded=False, is_blocking=options.min_index > 0)
 
     def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Return a query's result if the local state can serve it now, or None if the caller must await `read`."""
-        rights = self._rights_at_hand(query)
-        result = None if rights is None else self._reads.at_once(query, options)
-        if result is None or rights is None or rights is ALL_RIGHTS:
+        authorizer = self._cached_authorizer(query)
+        result = None if authorizer is None else self._reads.at_once(query, options)
+        if result is None or authorizer is None or authorizer is ALLOW_ALL:
             return result
-        return None if self._guard.is_slow(rights, query, result) else self._guard.seen(rights, query, result)
+        return None if self._guard.is_slow(authorizer, query, result) else self._guard.seen(authorizer, query, result)
 
-    def _rights_at_hand(self, request: object) -> Rights | None:
+    def _cached_authorizer(self, request: object) -> AclAuthorizer | None:
         """Return the caller's permissions if they are available without RPC, or else None.
 
         They are cached for 0.1 s or until ACLs change, because a cache hit is ten times cheaper than a token lookup.
@@ -302,9 +302,9 @@ class ServerBackend(RpcBackend):
         known, index, now = self._known, self._guard.acl_index, time.monotonic()
         if known is not None and known[0] == index and now < known[1]:
             return known[2]
-        rights = self._guard.known(self._speaker, request)
-        self._known = None if rights is None or type(request) in OPEN else (index, now + KNOWN_S, rights)
-        return rights
+        authorizer = self._guard.known(self._principal, request)
+        self._known = None if authorizer is None or type(request) in OPEN else (index, now + KNOWN_S, authorizer)
+        return authorizer
 
     def tell_change(self, query: ReadQuery[object], index: int, wake: Callable[[], None]) -> Callable[[], None] | None:
         """Register the callback `wake`, to be called when the query's result may have changed since `index`.
@@ -314,24 +314,24 @@ class ServerBackend(RpcBackend):
         return self._reads.tell_change(query, index, wake)
 
     async def _read_here(
-        self, query: ReadQuery[QueryResultT], options: ReadOptions, speaker: Principal, until: float
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, principal: Principal, until: float
     ) -> IndexedResult[QueryResultT]:
-        rights, acl_index = await self._guard.rights(speaker, query), self._guard.acl_index
+        authorizer, acl_index = await self._guard.rights(principal, query), self._guard.acl_index
         if options.min_index or isinstance(query, ListKv | ListKvKeys):
-            self._guard.require_read(rights, query)  # deny before blocking, or before reading a large tree
+            self._guard.require_read(authorizer, query)  # deny before blocking, or before reading a large tree
         result = await self._reads.run(query, options, until)
         if options.min_index or acl_index != self._guard.acl_index:  # permissions may have changed during the wait
-            rights = await self._guard.rights(speaker, query)
-        return await self._guard.seen_in_slices(rights, query, result)
+            authorizer = await self._guard.rights(principal, query)
+        return await self._guard.seen_in_slices(authorizer, query, result)
 
     def _read_at_leader(
-        self, query: ReadQuery[object], options: ReadOptions, speaker: Principal, until: float, part: Part | None
+        self, query: ReadQuery[object], options: ReadOptions, principal: Principal, until: float, part: Part | None
     ) -> Awaitable[bytes]:
         remaining_s = max(0.0, until - trio.current_time())
         consistency = "default" if options.consistency == "stale" else options.consistency
         request = ReadOptions(min_index=options.min_index, wait_s=remaining_s, consistency=consistency)
         timeout_s = RPC_TIMEOUT_S + remaining_s * (1 + WAIT_JITTER_SHARE)
-        call = encode_read(query, request, forwarded=True, speaker=speaker, part=part)
+        call = encode_read(query, request, forwarded=True, speaker=principal, part=part)
         return self._leader.send(call, timeout_s)
 
     def in_datacenter(self, name: str) -> Datacenter:
@@ -341,7 +341,7 @@ class ServerBackend(RpcBackend):
         elsewhere = ElsewhereBackend(
             name, self._call_elsewhere, home=self, hold_s=self._leader.hold_s, wan_addresses=self._wan_addresses
         )
-        return elsewhere if self._speaker.token is None else elsewhere.on_behalf(self._speaker.token)
+        return elsewhere if self._principal.token is None else elsewhere.on_behalf(self._principal.token)
 
     async def _call_elsewhere(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
         """Send a call to another datacenter. As in Consul, a local token stays here, and the caller is anonymous."""
@@ -405,7 +405,7 @@ class ServerBackend(RpcBackend):
         """
         query = cast(ReadQuery[object], call.query)  # the result type varies by query, and is only passed through here
         is_health = isinstance(query.query if isinstance(query, ReadPeer) else query, ListServiceHealth)
-        speaker = self._guard.of_prepared(call.asker) if is_health else call.asker
+        principal = self._guard.of_prepared(call.asker) if is_health else call.asker
 
         async def read(wait_s: float) -> bytes:
             options = replace(call.options, wait_s=wait_s)
@@ -413,17 +413,17 @@ class ServerBackend(RpcBackend):
 
             async def attempt() -> bytes:
                 if self._reads.may_answer(options):
-                    result = await self._read_here(query, options, speaker, until)
+                    result = await self._read_here(query, options, principal, until)
                     return await self._sender.first(query, result, in_parts=call.part is not None)
                 if call.forwarded:
                     raise NotLeader(self._leader.leadership.leader_id)
-                return await self._read_at_leader(query, options, speaker, until, call.part)
+                return await self._read_at_leader(query, options, principal, until, call.part)
 
             return await self._leader.hold(attempt, forwarded=call.forwarded, is_blocking=options.min_index > 0)
 
-        if self._open_requests is None or speaker.token is None or not call.options.min_index:
+        if self._open_requests is None or principal.token is None or not call.options.min_index:
             return await read(call.options.wait_s)
-        return await self._open_requests.block(speaker.token, min(call.options.wait_s, WAIT_S_MAX), read)
+        return await self._open_requests.block(principal.token, min(call.options.wait_s, WAIT_S_MAX), read)
 
     async def _read_on(self, call: ReadCall, part: Part) -> bytes:
         """Return a later part of a result that this server or the leader holds. Raises NotFound if neither does."""

@@ -67,11 +67,11 @@ def _for_match(rule: Rule, match: RouteMatch, table: Table) -> Rule:
     return replace(rule, name=name, action=action, matches=(match,))
 
 
-def _rule(route: Table, name: str, speaker: NameScope) -> Rule:
-    fault, mirrors = route.table("fault"), _mirrors(route, speaker)
+def _rule(route: Table, name: str, scope: NameScope) -> Rule:
+    fault, mirrors = route.table("fault"), _mirrors(route, scope)
     request_headers, host = split_host(_edits(route, "request"))
     rule = Rule(
-        _action(route, host, speaker),
+        _action(route, host, scope),
         name=route.text("name") or name,
         matches=tuple(_match(match) for match in route.tables("match")),
         timeouts=Timeouts(request_s=route.duration_s("timeout")),  # none by default
@@ -115,7 +115,7 @@ def _redirect(redirect: Table) -> Redirect:
     )
 
 
-def _action(route: Table, host: str, speaker: NameScope) -> Action:
+def _action(route: Table, host: str, scope: NameScope) -> Action:
     if "redirect" in route:
         return _redirect(route.table("redirect"))
     if "directResponse" in route:
@@ -123,7 +123,7 @@ def _action(route: Table, host: str, speaker: NameScope) -> Action:
         return DirectResponse(direct.integer("status"), _body(direct.table("body")))
     rewrite = route.table("rewrite")
     regex = rewrite.table("uriRegexRewrite")
-    host, targets = rewrite.text("authority") or host, weighted_targets(route, speaker)
+    host, targets = rewrite.text("authority") or host, weighted_targets(route, scope)
     return Forward(
         tuple(replace(one, host_rewrite="") for one in targets) if host else targets,  # the rule's host wins
         prefix_rewrite=rewrite.text("uri") or None,
@@ -156,10 +156,10 @@ def weighted_targets(route: Table, speaker: NameScope) -> tuple[WeightedTarget, 
     return tuple(_weighted(one, weight, speaker) for weight, one in shares if weight)
 
 
-def _weighted(route: Table, weight: int, speaker: NameScope) -> WeightedTarget:
+def _weighted(route: Table, weight: int, scope: NameScope) -> WeightedTarget:
     request_headers, host = split_host(_edits(route, "request"))
     return WeightedTarget(
-        _target(route.table("destination"), speaker),
+        _target(route.table("destination"), scope),
         weight,
         host_rewrite=host,
         request_headers=request_headers,
@@ -172,9 +172,9 @@ def _port(destination: Table) -> int:
     return destination.table("port").integer("number")
 
 
-def _target(destination: Table, speaker: NameScope) -> str:
+def _target(destination: Table, scope: NameScope) -> str:
     """Return the destination's name in a route table."""
-    service = speaker.host(destination.text("host"), f"{destination.where}.host")
+    service = scope.host(destination.text("host"), f"{destination.where}.host")
     subset = destination.text("subset")
     return f"{subset}.{service}" if subset else service
 

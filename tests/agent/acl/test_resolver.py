@@ -11,7 +11,7 @@ from agent.rpc.caller import UNKNOWN, Caller
 from agent.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, ResolvedToken, ResolveTokenCall
 from agent.state.guard import AuthorizerLookup, Principal
 from agent.system.cluster_time import ClusterTime
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.errors import NoLeader, PermissionDenied, UnknownToken, Unreachable
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
@@ -30,7 +30,7 @@ async def deny(cluster: World) -> Running:
     return leader
 
 
-async def rights(agent: Running, secret: str) -> Rights:
+async def rights(agent: Running, secret: str) -> AclAuthorizer:
     return await agent.cluster.judge.rights(Principal(secret))
 
 
@@ -44,10 +44,10 @@ async def is_known(agent: Running, secret: str) -> bool:
 async def test_every_agent_accepts_a_new_token_and_denies_a_revoked_one_immediately():
     async with three_servers() as cluster:
         clients = [await cluster.start_client(name) for name in ("c1", "c2")]
-        assert await rights(clients[0], "nobody") is ALL_RIGHTS
+        assert await rights(clients[0], "nobody") is ALLOW_ALL
         leader = await deny(cluster)
         agents = [*cluster.servers(), *clients]
-        await until(lambda: all(one.cluster.judge.known(Principal("x")) is not ALL_RIGHTS for one in agents))
+        await until(lambda: all(one.cluster.judge.known(Principal("x")) is not ALLOW_ALL for one in agents))
         await leader.write(AclSet(AclPolicy("p", "p", rules=(READ,))))
         for number in range(20):
             token = AclToken(f"a{number}", f"s{number}", grants=Grants(("p",)))
@@ -226,7 +226,7 @@ async def test_no_request_is_authorized_against_acls_when_there_is_no_server(aut
     servers.is_away, servers.may_judge = True, False
     resolver = ClientResolver(servers, random.Random(1), data_dir="", down_policy="extend-cache")
     await nursery.start(resolver.run)
-    assert await AuthorizerLookup(resolver, Usage()).rights(Principal("")) is ALL_RIGHTS
+    assert await AuthorizerLookup(resolver, Usage()).rights(Principal("")) is ALLOW_ALL
     servers.is_away = False
     await trio.sleep(10)
     assert resolver.mode == "deny"

@@ -12,7 +12,7 @@ from agent.http.messages import ApiResponse
 from agent.logs.targets import LogFile
 from agent.state.guard import AuthorizerLookup
 from agent.system.runtime import Runtime
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.errors import CODE_HEADER, Code, ConfigError
 from mesh.http.head import RequestHead
@@ -24,11 +24,11 @@ class One:
 
     mode = "deny"
 
-    def known(self, secret: str) -> Rights | None:
-        return Rights((), accessor="an-accessor") if secret == "secret" else None
+    def known(self, secret: str) -> AclAuthorizer | None:
+        return AclAuthorizer((), accessor="an-accessor") if secret == "secret" else None
 
-    async def rights(self, secret: str) -> Rights:
-        return ALL_RIGHTS
+    async def rights(self, secret: str) -> AclAuthorizer:
+        return ALLOW_ALL
 
 
 HEAD = RequestHead(b"GET", b"/v1/kv/a", b"token=secret", b"localhost:8500", ((b"user-agent", b"curl"),))

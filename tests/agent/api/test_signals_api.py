@@ -11,7 +11,7 @@ from agent.http.params import Params
 from agent.http.request import ApiRequest
 from agent.rpc.calls import EdgesGathered
 from agent.system.runtime import Runtime
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.errors import InvalidRequest
 from mesh.model.acl import Rule
 from mesh.model.change import Change, Journal
@@ -29,7 +29,7 @@ CHANGES = (
 REFUSED = EdgeSignals("", "db", "tcp", 0.0, Counts(denied=3), 30.0)
 
 
-async def ask(path: str, query: str = "", *, rights: Rights = ALL_RIGHTS, signals: Signals | None) -> dict:
+async def ask(path: str, query: str = "", *, rights: AclAuthorizer = ALLOW_ALL, signals: Signals | None) -> dict:
     async def gather(asked: MetricsRequest) -> EdgesGathered:
         return EdgesGathered((), ("n1",), ("n2",), signals=signals)
 
@@ -79,17 +79,17 @@ async def test_one_service_is_shown_with_its_neighbours():
 
 
 async def test_metrics_that_a_token_may_not_read_are_omitted():
-    rights = Rights([Rule("service", name, False, "read") for name in ("api", "web")])
-    shown = await ask("/v1/mesh/traffic", rights=rights, signals=Signals((BUSY, TCP, REFUSED)))
+    authorizer = AclAuthorizer([Rule("service", name, False, "read") for name in ("api", "web")])
+    shown = await ask("/v1/mesh/traffic", rights=authorizer, signals=Signals((BUSY, TCP, REFUSED)))
     assert [edge["Destination"] for edge in shown["Edges"]] == ["api"]
     minutes = Signals(minutes={1: Counts(7, 1), 2: Counts()})
-    shown = await ask("/v1/mesh/history", "service=api", rights=rights, signals=minutes)
+    shown = await ask("/v1/mesh/history", "service=api", rights=authorizer, signals=minutes)
     assert shown["Minutes"] == [
         {"At": "1970-01-01T00:01:00Z", "Requests": 7, "Failed": 1, "Denied": 0, "P99Ms": None},
         {"At": "1970-01-01T00:02:00Z", "Requests": 0, "Failed": 0, "Denied": 0, "P99Ms": None},
     ]
     assert [change["What"] for change in shown["Changes"]] == ["leader"]  # it may not read the node
-    assert (await ask("/v1/mesh/history", rights=rights, signals=minutes))["Minutes"] == []
+    assert (await ask("/v1/mesh/history", rights=authorizer, signals=minutes))["Minutes"] == []
 
 
 async def test_applications_that_do_not_listen_are_shown_only_to_their_readers():
@@ -99,10 +99,10 @@ async def test_applications_that_do_not_listen_are_shown_only_to_their_readers()
     assert shown["NotListening"] == shown["Silent"] == [api, db]
     assert shown["CertificateExpiry"] == shown["CertificateEnds"]
     assert (await ask("/v1/mesh/traffic", "service=DB", signals=signals))["Silent"] == [db]
-    rights = Rights([Rule("service", "api", False, "read"), Rule("node", "", True, "read")])
-    assert (await ask("/v1/mesh/traffic", rights=rights, signals=signals))["Silent"] == [api]
-    rights = Rights([Rule("service", "", True, "read")])
-    assert (await ask("/v1/mesh/traffic", rights=rights, signals=signals))["Silent"] == []
+    authorizer = AclAuthorizer([Rule("service", "api", False, "read"), Rule("node", "", True, "read")])
+    assert (await ask("/v1/mesh/traffic", rights=authorizer, signals=signals))["Silent"] == [api]
+    authorizer = AclAuthorizer([Rule("service", "", True, "read")])
+    assert (await ask("/v1/mesh/traffic", rights=authorizer, signals=signals))["Silent"] == []
 
 
 async def test_changes_are_listed_newest_first():
@@ -135,6 +135,6 @@ async def test_denied_tcp_connections_are_not_also_counted_as_failed():
 async def test_external_hosts_are_shown_only_for_readable_callers():
     keys = (EgressKey(name, "default", f"{name}.example", 443, "tls", "unlisted") for name in ("web", "api"))
     signals = Signals(egress=tuple(EgressRow(key, 1, 60.0) for key in keys))
-    shown = await ask("/v1/mesh/egress", rights=Rights([Rule("service", "web", False, "read")]), signals=signals)
+    shown = await ask("/v1/mesh/egress", rights=AclAuthorizer([Rule("service", "web", False, "read")]), signals=signals)
     assert ([row["Host"] for row in shown["Hosts"]], shown["Missing"]) == (["web.example"], ["<hidden>"])
     assert (await ask("/v1/mesh/egress", signals=Signals()))["Missing"] == ["n1", "n2"]  # an older leader

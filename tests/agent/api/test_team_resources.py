@@ -13,7 +13,7 @@ from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.rpc.calls import EdgesGatherCall
 from agent.system.runtime import Runtime
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import require_operator, without_resources
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants
@@ -208,7 +208,7 @@ async def test_a_team_gets_not_found_for_a_missing_resource(send):
 
 @pytest.mark.parametrize(("access", "is_suggested"), [("write", False), ("read", True)])
 def test_a_denial_does_not_suggest_mesh_write_for_a_team(access, is_suggested):
-    caller = Rights(rules(f"service:{access}:shop"), accessor="5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c")
+    caller = AclAuthorizer(rules(f"service:{access}:shop"), accessor="5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c")
     with pytest.raises(PermissionDenied, match="Reason: an overlap") as denied:
         require_operator(caller, "an overlap")
     assert ("mesh acl grant" in str(denied.value)) == is_suggested

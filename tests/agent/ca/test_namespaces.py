@@ -13,9 +13,9 @@ from agent.ca.declarations import Declaration
 from agent.ca.leaves import LeafManager
 from agent.rpc.calls import SignLeafCall
 from agent.state.permissions import require_call
-from mesh.acl.agents import AgentRights
+from mesh.acl.agents import AgentAuthorizer
 from mesh.acl.builtin import service_identity
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.suggestion import least_rules
 from mesh.acl.usage import Note
 from mesh.ca.authority import trust_domain
@@ -40,7 +40,7 @@ def write(name, *, is_prefix=False, level="write"):
 
 
 def web_and(*rules):
-    return Rights((*service_identity("web"), *rules), accessor="web")
+    return AclAuthorizer((*service_identity("web"), *rules), accessor="web")
 
 
 class Servers(StateBackend):
@@ -48,7 +48,7 @@ class Servers(StateBackend):
 
     def __init__(self):
         super().__init__(WallClock(NOW_S))
-        self.tokens = {None: AgentRights("host"), "plain": web_and(), "prod": web_and(write("/ns/prod/sa/web"))}
+        self.tokens = {None: AgentAuthorizer("host"), "plain": web_and(), "prod": web_and(write("/ns/prod/sa/web"))}
         self.token, self.is_old = None, False
 
     def on_behalf(self, token):
@@ -125,13 +125,17 @@ EVERYTHING_BUT_BILLING = web_and(write("", is_prefix=True), write("billing", lev
         (web_and(), ("prod", ""), False),
         (web_and(), ("default", ""), False),
         (web_and(), (UNVERIFIED, ""), True),
-        (AgentRights("host"), ("prod", ""), False),  # although the service is registered there with that namespace
+        (AgentAuthorizer("host"), ("prod", ""), False),  # although the service is registered there with that namespace
         (web_and(write("prod", is_prefix=True), write("n", is_prefix=True)), ("prod", ""), False),
         (web_and(write("/ns/prod/sa/web")), ("prod", ""), True),
         (web_and(write("/ns/prod/sa/web")), ("prod", "billing"), False),
         (web_and(write("/ns/prod/", is_prefix=True)), ("prod", "billing"), True),
         (web_and(write("/ns/prod/", is_prefix=True)), ("prod-eu", ""), False),
-        (Rights([write("/ns/prod/", is_prefix=True)]), ("prod", ""), False),  # the service needs its own permission
+        (
+            AclAuthorizer([write("/ns/prod/", is_prefix=True)]),
+            ("prod", ""),
+            False,
+        ),  # the service needs its own permission
         (EVERYTHING_BUT_BILLING, ("prod", "frontend"), True),
         (EVERYTHING_BUT_BILLING, ("prod", "billing"), False),
     ],

@@ -15,7 +15,7 @@ from agent.leader.token_copies import TokenCopies
 from agent.rpc.calls import CALLS, ReplicationCall, decode_result, encode_result
 from agent.rpc.failures import unknown_to_server
 from agent.state.watches import Watches
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Refused
 from mesh.model.acl import AclMode, Rule
 from mesh.model.command import (
@@ -59,7 +59,7 @@ class Leader:
     def __init__(self, nursery, name, cluster_id=""):
         self.name, self.store, self.index, self.upstream = name, Store(), 0, None
         self.is_cut = self.is_old = False
-        self.rights = ALL_RIGHTS
+        self.rights = ALLOW_ALL
         self._nursery, self._registry, self._term = nursery, WatchRegistry(), trio.CancelScope()
         self._fsm, self._watches = Fsm(self.store), Watches(self._registry)
         self._cluster_id = cluster_id or f"id-{name}"
@@ -252,7 +252,7 @@ async def test_an_existing_secondary_changes_only_when_it_opts_in(autojump_clock
         report = await secondary.operate("enable")
         assert (report.mode, report.overrides, report.hidden) == ("on", plan.overrides, plan.hidden)
         assert secondary.actions() == {"first": "deny", "web": "allow"}
-        secondary.rights = Rights((Rule("operator", "", is_prefix=True, level="read"),))
+        secondary.rights = AclAuthorizer((Rule("operator", "", is_prefix=True, level="read"),))
         report = await secondary.operate()
         assert (report.overrides, report.hidden) == ((), ())
         await secondary.operate("disable")

@@ -6,7 +6,7 @@ from agent.definitions import service_definition
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.acl.ports import port_use
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from tests.support.state.acl_states import rights
 
 SHOP = rights("service:write:shop*", "service:read:*")
@@ -25,7 +25,7 @@ def host(data_dir: Path | None = None) -> LocalState:
     return LocalState("n1", Runtime(seed=1), data_dir=data_dir, agent_ports=(API_PORT,))
 
 
-async def register(state: LocalState, body: dict, who: Rights, token: str = "") -> None:
+async def register(state: LocalState, body: dict, who: AclAuthorizer, token: str = "") -> None:
     await state.add_service(service_definition(body), rights=who, token=token or f"secret-{id(who)}")
 
 

@@ -12,7 +12,7 @@ from agent.sidecars import HostFacts, SidecarManager, Tracing
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
-from mesh.acl.rights import ALL_RIGHTS
+from mesh.acl.rights import ALLOW_ALL
 from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from mesh.model.command import IntentionUpsert
 from mesh.model.config_entry import ConfigEntry
@@ -47,7 +47,7 @@ class Started:
             self.worker, self.external, self.state, with_defaults=lambda one: one, serves=lambda _one: True
         )
 
-    async def assign(self, owner, proxy_id=WEB, caller=ALL_RIGHTS, token=""):
+    async def assign(self, owner, proxy_id=WEB, caller=ALLOW_ALL, token=""):
         return await self.owners.assign(proxy_id, owner, caller, token)
 
     async def configure(self, *names, **changes):

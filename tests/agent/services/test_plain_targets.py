@@ -3,7 +3,7 @@
 import pytest
 
 from agent.sidecars.isolation import Isolation
-from mesh.acl.rights import ALL_RIGHTS
+from mesh.acl.rights import ALLOW_ALL
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
 from mesh.model.catalog import Service
@@ -85,7 +85,7 @@ async def test_registering_the_same_port_gives_access_only_with_the_permission_f
         for _ in range(2):
             await register(state, {"Name": "db", "Port": port}, DB)
             assert endpoints(state, terminating("127.0.0.1", port)) == []
-        for both in (ALL_RIGHTS, rights("service:write:db", "service:write:billing*")):
+        for both in (ALLOW_ALL, rights("service:write:db", "service:write:billing*")):
             await register(state, {"Name": "db", "Port": port}, both)
             assert len(endpoints(state, terminating("127.0.0.1", port))) == 1
 

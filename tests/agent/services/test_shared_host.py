@@ -11,7 +11,7 @@ from agent.services.local_state import LocalState
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import Sidecar
 from mesh.acl.ports import PortUse
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.tenants import Tenant, Tenants
 from mesh.acl.usage import Usage
 from mesh.errors import PermissionDenied
@@ -145,7 +145,7 @@ async def test_a_denial_names_no_service_that_the_token_may_not_read():
 async def test_a_path_that_an_operator_exposed_cannot_be_changed_to_another():
     state = host()
     await register(state, VICTIM, BILLING)
-    await register(state, meshed("shop", 81, Expose=exposing(8080, path="/metrics")), ALL_RIGHTS)
+    await register(state, meshed("shop", 81, Expose=exposing(8080, path="/metrics")), ALLOW_ALL)
     await register(state, meshed("shop", 81, Expose=exposing(8080, path="/metrics")), SHOP)
     assert not withheld(state, "shop", "forward", 8080)
     assert not withheld(state, "billing", "forward", 8080)
@@ -157,7 +157,7 @@ async def test_the_port_that_a_separate_sidecar_takes_from_its_service_is_author
     state = host()
     await register(state, {"Name": "billing", "Port": 8080}, BILLING)
     await register(state, {"Name": "shop", "Port": 81}, SHOP)
-    await register(state, proxy_for("shop", "shop"), ALL_RIGHTS)
+    await register(state, proxy_for("shop", "shop"), ALLOW_ALL)
     with pytest.raises(PermissionDenied, match="billing"):
         await register(state, {"Name": "shop", "Port": 8080}, SHOP)
 
@@ -184,7 +184,7 @@ async def test_a_port_that_was_taken_first_is_lost_to_a_registration_of_the_oper
     state = host(tmp_path)
     await register(state, body, SHOP)
     assert not withheld(state, "shop", use, port)
-    await register(state, VICTIM, ALL_RIGHTS)
+    await register(state, VICTIM, ALLOW_ALL)
     await register(state, body, SHOP)
     for one in (state, await restarted(tmp_path)):
         assert withheld(one, "shop", use, port)
@@ -206,7 +206,7 @@ async def test_tokens_that_may_write_both_services_share_a_port_also_after_a_res
 async def test_a_config_entry_gets_no_port_of_another_service_regardless_of_the_sidecars_token():
     state = host()
     await register(state, VICTIM, BILLING)
-    await register(state, meshed("shop", 81, Upstreams=upstream(9191, "127.0.0.2")), ALL_RIGHTS)
+    await register(state, meshed("shop", 81, Upstreams=upstream(9191, "127.0.0.2")), ALLOW_ALL)
     assert withheld(state, "shop", "forward", 8080)
     assert withheld(state, "shop", "forward", API_PORT)
     assert withheld(state, "shop", "listen", 9191, "0.0.0.0")
@@ -218,10 +218,10 @@ async def test_a_config_entry_gets_no_port_of_another_service_regardless_of_the_
 
 async def test_registrations_of_an_earlier_release_load_and_lose_only_ports_of_others(tmp_path):
     state = host(tmp_path)
-    await register(state, VICTIM, ALL_RIGHTS, "billing's")
-    await register(state, meshed("shop", 8080, Expose=exposing(9191), Upstreams=upstream(9192)), ALL_RIGHTS, "shop's")
-    await register(state, meshed("report", 82, Expose=exposing(8080, 7003)), ALL_RIGHTS, "billing's")
-    await register(state, meshed("spy", 83, Expose=exposing(8080, 7004)), ALL_RIGHTS, "spy's")
+    await register(state, VICTIM, ALLOW_ALL, "billing's")
+    await register(state, meshed("shop", 8080, Expose=exposing(9191), Upstreams=upstream(9192)), ALLOW_ALL, "shop's")
+    await register(state, meshed("report", 82, Expose=exposing(8080, 7003)), ALLOW_ALL, "billing's")
+    await register(state, meshed("spy", 83, Expose=exposing(8080, 7004)), ALLOW_ALL, "spy's")
     for path in (tmp_path / "services").iterdir():
         path.write_text(json.dumps({k: v for k, v in json.loads(path.read_text()).items() if k != "grant"}))
     state = await restarted(tmp_path)
@@ -248,8 +248,8 @@ async def test_a_draining_sidecar_gives_up_a_port_that_another_service_takes_wit
 
 async def test_named_ports_that_an_earlier_release_stored_are_served_unless_they_are_another_services(tmp_path):
     state = host(tmp_path)
-    await register(state, VICTIM, ALL_RIGHTS, "billing's")
-    await register(state, meshed("shop", 81) | {"Ports": named(81, 82, 8080, API_PORT)}, ALL_RIGHTS, "shop's")
+    await register(state, VICTIM, ALLOW_ALL, "billing's")
+    await register(state, meshed("shop", 81) | {"Ports": named(81, 82, 8080, API_PORT)}, ALLOW_ALL, "shop's")
     for path in (tmp_path / "services").iterdir():
         stored = json.loads(path.read_text())
         del stored["grant"]
@@ -276,7 +276,7 @@ async def test_named_ports_that_an_earlier_release_stored_are_served_unless_they
 async def test_of_two_concurrent_registrations_for_one_id_the_second_is_denied(tmp_path):
     state, denied = host(tmp_path), []
 
-    async def attempt(name: str, who: Rights) -> None:
+    async def attempt(name: str, who: AclAuthorizer) -> None:
         try:
             await register(state, {"Name": name, "ID": "one"}, who)
         except PermissionDenied:
@@ -339,7 +339,7 @@ async def test_warn_mode_allows_a_shared_port_and_records_only_the_missing_permi
     ]
 
 
-@pytest.mark.parametrize("who", [SHOP, ALL_RIGHTS])
+@pytest.mark.parametrize("who", [SHOP, ALLOW_ALL])
 def test_a_registration_looks_at_no_unrelated_service(who):
     class Counting(dict):
         reads = 0
@@ -381,8 +381,8 @@ def test_a_registration_looks_at_no_unrelated_service(who):
 async def test_a_check_gains_no_permissions_when_an_operator_registers_its_service_again(tmp_path):
     state = host(tmp_path)
     await register(state, checked(CheckID="old", HTTP="http://localhost:8080/"), SHOP)
-    await register(state, {"Name": "shop"}, ALL_RIGHTS)
-    await register(state, VICTIM, ALL_RIGHTS)
+    await register(state, {"Name": "shop"}, ALLOW_ALL)
+    await register(state, VICTIM, ALLOW_ALL)
     for one in (state, await restarted(tmp_path)):
         assert one.tenants.check_objection(one.tenant_of("old").key, PortUse("check", 8080)) is not None
 

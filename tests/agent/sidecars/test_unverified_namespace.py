@@ -11,7 +11,7 @@ from agent.net.listening import is_local
 from agent.sidecars.isolation import Isolation
 from mesh.acl.builtin import service_identity
 from mesh.acl.identities import require_namespace
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.tenants import Tenants
 from mesh.model.acl import Rule
 from mesh.model.catalog import Upstream
@@ -45,7 +45,7 @@ DECLARED = False, {"api", "db", "pay.test", "ads.test", "bank.test"}
 class Servers(StateBackend):
     """A CA that issues only the namespaces that `rights` include."""
 
-    rights = Rights(service_identity("web"))
+    rights = AclAuthorizer(service_identity("web"))
 
     async def sign_leaf(self, csr_der, namespace="", service_account=""):
         require_namespace(self.rights, ServiceRef("web", namespace))
@@ -79,7 +79,7 @@ async def test_a_namespace_widens_egress_only_once_the_token_may_use_it(autojump
     async with running(agent_in("other", servers, is_enforced=True)) as agent:
         await settle(5)
         assert egress(agent) == LIMITED
-        servers.rights = Rights((*service_identity("web"), Rule("service", "/ns/other/", True, "write")))
+        servers.rights = AclAuthorizer((*service_identity("web"), Rule("service", "/ns/other/", True, "write")))
         await settle(2 * UNVERIFIED_RETRY_S[1])
         assert egress(agent) == DECLARED
 

@@ -10,7 +10,7 @@ from agent.rpc.calls import OWN, Part, ReadResponse, decode_read_response, encod
 from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, not_held
 from agent.state.guard import AuthorizerLookup, Guard
 from agent.system.cluster_time import ClusterTime
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.errors import LimitExceeded, NotFound, PermissionDenied
 from mesh.model.acl import Rule
@@ -85,9 +85,9 @@ async def test_a_filtered_result_is_shared_only_between_callers_with_the_same_pe
     store, result = Store(), IndexedResult(ANSWER.value, ReadMeta(7))
     judge = AuthorizerLookup(ServerResolver(store, "dc1", ClusterTime(float), None), Usage())
     guard = Guard(store, judge)
-    one, other = (Rights([Rule("key", key, is_prefix=False, level="read")]) for key in ("big/1", "big/2"))
+    one, other = (AclAuthorizer([Rule("key", key, is_prefix=False, level="read")]) for key in ("big/1", "big/2"))
     assert guard.is_slow(one, QUERY, result)
-    first, second, again = [await guard.seen_in_slices(rights, QUERY, result) for rights in (one, other, one)]
+    first, second, again = [await guard.seen_in_slices(authorizer, QUERY, result) for authorizer in (one, other, one)]
     assert ([row.key for row in first.value], [row.key for row in second.value]) == (["big/1"], ["big/2"])
     assert again.value is first.value
     assert again.meta.is_less

@@ -21,7 +21,7 @@ from agent.state.overload import REPORTED_MAX, Attempt, OverloadProtection
 from agent.state.read_slots import SLOTS, WAIT_S, ReadSlots
 from agent.system import loop_load
 from agent.telemetry import Metrics
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.errors import OverBudget
 from mesh.model.command import KvSet
 from mesh.model.query import ListKv, ReadOptions
@@ -77,7 +77,7 @@ async def test_a_poller_gets_429_at_any_agent_while_other_callers_and_the_agent_
 
 def protected(mode: str) -> tuple[OverloadProtection, Metrics]:
     metrics = Metrics(lambda: 0.0)
-    protection = OverloadProtection(mode, metrics, lambda who: Rights((), accessor=f"accessor-{len(who.token)}"))
+    protection = OverloadProtection(mode, metrics, lambda who: AclAuthorizer((), accessor=f"accessor-{len(who.token)}"))
     saturate(protection)
     return protection, metrics
 
@@ -118,7 +118,7 @@ async def test_reports_and_metric_labels_are_bounded_and_reports_expire(autojump
 
 
 async def test_a_callers_costly_reads_queue_while_its_blocking_queries_and_other_callers_run(autojump_clock):
-    protection = OverloadProtection("enforcing", Metrics(lambda: 0.0), lambda _: Rights(()))
+    protection = OverloadProtection("enforcing", Metrics(lambda: 0.0), lambda _: AclAuthorizer(()))
     started: list[tuple[str, float]] = []
 
     async def large(request: ApiRequest) -> ApiResponse:

@@ -37,8 +37,8 @@ from agent.rpc.calls import (
     UsageReportCall,
 )
 from agent.state import permissions
-from mesh.acl.agents import agent_rights
-from mesh.acl.rights import RESOURCES, Rights, Rule
+from mesh.acl.agents import agent_authorizer
+from mesh.acl.rights import RESOURCES, AclAuthorizer, Rule
 from mesh.ca.leaf import create_csr
 from mesh.errors import PermissionDenied
 from mesh.model.acl import GatewayScope
@@ -110,16 +110,16 @@ def test_each_call_needs_the_documented_permission(call, opened_by, for_agents):
     store.apply(1, Register(Node("n1", "10.0.0.1")), set())
     store.apply(2, SessionCreate(Session("s1", "n1")), set())
 
-    def may(rights: Rights) -> bool:
+    def may(rights: AclAuthorizer) -> bool:
         try:
             permissions.require_call(store, rights, call)
         except PermissionDenied:
             return False
         return True
 
-    one_right = {right: Rights([Rule(right[0], "", is_prefix=True, level=right[1])]) for right in EVERYBODY}
-    assert {right for right, rights in one_right.items() if may(rights)} == opened_by
-    assert may(agent_rights("n1")) == for_agents
+    one_right = {right: AclAuthorizer([Rule(right[0], "", is_prefix=True, level=right[1])]) for right in EVERYBODY}
+    assert {right for right, authorizer in one_right.items() if may(authorizer)} == opened_by
+    assert may(agent_authorizer("n1")) == for_agents
 
 
 @pytest.mark.parametrize("state", [AgentTls(), AgentTls(required=True), AgentTls(servers_by_token=True)])
@@ -128,5 +128,5 @@ def test_a_join_token_needs_acl_write_while_the_gossip_key_can_add_a_server(stat
     store.agent_tls = state
     operator, acl = (Rule(resource, "", is_prefix=False, level="write") for resource in ("operator", "acl"))
     with pytest.raises(PermissionDenied, match="acl:write"):
-        permissions.require_call(store, Rights([operator]), call)
-    permissions.require_call(store, Rights([operator, acl]), call)
+        permissions.require_call(store, AclAuthorizer([operator]), call)
+    permissions.require_call(store, AclAuthorizer([operator, acl]), call)

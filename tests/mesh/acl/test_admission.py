@@ -7,8 +7,8 @@ import pytest
 
 from mesh.acl import commands
 from mesh.acl.admission import admitted
-from mesh.acl.agents import agent_rights
-from mesh.acl.rights import ALL_RIGHTS, Rights
+from mesh.acl.agents import agent_authorizer
+from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.coordinate import Coordinate
 from mesh.errors import PermissionDenied
@@ -46,7 +46,7 @@ def filled() -> Store:
     return store_with(WEB, session, c.KvSet("a", b"1"), c.PreparedQuerySet(query(KEPT_ID, session="s1")))
 
 
-def is_logged(store: Store, who: Rights, command: c.Command) -> bool:
+def is_logged(store: Store, who: AclAuthorizer, command: c.Command) -> bool:
     return may(store, who, command) and not isinstance(admitted(store, who, command), c.CommandResult)
 
 
@@ -126,7 +126,7 @@ def test_the_table_of_writes_has_every_command():
     assert {type(command) for command in WRITES} == set(get_args(c.Command))
 
 
-@pytest.mark.parametrize("who", [rights(), agent_rights("elsewhere")], ids=["anonymous", "another agent"])
+@pytest.mark.parametrize("who", [rights(), agent_authorizer("elsewhere")], ids=["anonymous", "another agent"])
 def test_no_write_reaches_the_log_without_a_permission(who):
     store = filled()
     assert [command for command in WRITES if is_logged(store, who, command)] == []
@@ -134,7 +134,7 @@ def test_no_write_reaches_the_log_without_a_permission(who):
 
 @pytest.mark.parametrize("command", WRITES, ids=lambda command: type(command).__name__)
 def test_a_result_without_the_log_is_the_one_that_the_log_would_give(command):
-    result = admitted(filled(), ALL_RIGHTS, command)
+    result = admitted(filled(), ALLOW_ALL, command)
     if isinstance(result, c.CommandResult):
         assert msgspec.structs.replace(result, index=99) == Fsm(filled()).apply(99, c.COMMAND_CODEC.encode(command))
     else:
@@ -167,14 +167,14 @@ def test_taking_the_id_of_another_node_needs_permission_on_both(verb):
 def test_a_reserved_check_id_is_allowed_only_for_its_purpose(check_id, service_id, is_valid):
     check = Check("n1", check_id, "c", service_id=service_id)
     for command in (c.Register(N1, None, (check,)), txn(CheckOperation("set", check))):
-        assert is_logged(filled(), ALL_RIGHTS, command) == is_valid
-    assert is_logged(filled(), ALL_RIGHTS, txn(CheckOperation("delete", check)))
+        assert is_logged(filled(), ALLOW_ALL, command) == is_valid
+    assert is_logged(filled(), ALLOW_ALL, txn(CheckOperation("delete", check)))
 
 
 def test_the_servers_service_keeps_its_id_and_needs_operator_write():
     proxy = Service("p", "p", kind="connect-proxy", proxy=Proxy(destination_service_name="consul"))
     for write in (lambda service: c.Register(N1, service), lambda service: txn(ServiceOperation("set", "n1", service))):
-        assert not is_logged(filled(), ALL_RIGHTS, write(Service("web", "Consul")))
+        assert not is_logged(filled(), ALLOW_ALL, write(Service("web", "Consul")))
         for service in (Service("consul", "consul"), Service("CONSUL", "c2"), proxy):
             assert not is_logged(filled(), rights("service:write:*"), write(service))
             assert is_logged(filled(), rights("service:write:*", "operator:write:"), write(service))
@@ -197,7 +197,7 @@ def test_a_query_without_a_name_needs_permission_on_its_session():
 
 
 def test_the_id_of_a_query_cannot_shadow_a_name():
-    assert not is_logged(filled(), agent_rights("n1"), c.PreparedQuerySet(query("db", session="s1")))
+    assert not is_logged(filled(), agent_authorizer("n1"), c.PreparedQuerySet(query("db", session="s1")))
 
 
 # -- config entries that switch intentions off

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.acl.gateway_tokens import as_edited, following_parents, limited_rules, tokens_of_node
-from mesh.acl.rights import RESOURCES, Rights
+from mesh.acl.rights import RESOURCES, AclAuthorizer
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclToken, GatewayScope, Grants, Rule
 from mesh.model.command import AclDelete, AclSet
 from tests.support.state.acl_states import store_with
@@ -29,7 +29,7 @@ OWN = AclToken("own", "s2", grants=PERSON.grants, is_local=True, gateway=SCOPE)
 )
 def test_a_management_token_passes_on_only_what_the_gateway_needs(kind, resources, lacks, default):
     rules = limited_rules(BUILTIN_POLICIES[GLOBAL_MANAGEMENT].rules, replace(SCOPE, kind=kind), default)
-    limited = Rights(rules, default=default)
+    limited = AclAuthorizer(rules, default=default)
     assert {one for one in RESOURCES if limited.allows_any(one, "write")} == {"service", *resources}
     assert {name for name in SERVICES if not limited.allows("service", "write", name)} == lacks
 
@@ -40,8 +40,8 @@ def test_the_gateway_may_write_a_name_that_it_needs_exactly_if_its_parent_may():
         names = (name[: rng.randint(0, len(name) + 5)] for name in rng.choices(SERVICES, k=5))
         rules = [Rule("service", name, rng.random() < 0.6, rng.choice(("deny", "read", "write"))) for name in names]
         default, kind = rng.choice(("deny", "allow")), rng.choice(("api-gateway", "terminating-gateway"))
-        parent = Rights(rules, default=default)
-        limited = Rights(limited_rules(rules, replace(SCOPE, kind=kind), default), default=default)
+        parent = AclAuthorizer(rules, default=default)
+        limited = AclAuthorizer(limited_rules(rules, replace(SCOPE, kind=kind), default), default=default)
         for name in SERVICES:
             expected = parent.allows("service", "write", name) and (name != "billing" or kind != "api-gateway")
             assert limited.allows("service", "write", name) == expected, (rules, name)

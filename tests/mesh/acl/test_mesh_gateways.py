@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from mesh.acl.admission import admitted
-from mesh.acl.agents import agent_rights
-from mesh.acl.rights import ALL_RIGHTS
+from mesh.acl.agents import agent_authorizer
+from mesh.acl.rights import ALLOW_ALL
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.command import FormatsBegin, Register, Transaction
@@ -27,7 +27,7 @@ def test_only_authorized_gateways_have_addresses() -> None:
 
 def test_the_mark_needs_mesh_write_and_an_agent_may_only_keep_it() -> None:
     plain, marked = store_with(Register(NODE, PLAIN)), store_with(Register(NODE, MARKED))
-    agent, moved = agent_rights("n1"), Register(NODE, replace(MARKED, port=443))
+    agent, moved = agent_authorizer("n1"), Register(NODE, replace(MARKED, port=443))
 
     assert may(plain, OWNER, Register(NODE, PLAIN))
     assert [may(plain, who, moved) for who in (OWNER, agent, OPERATOR)] == [False, False, True]
@@ -42,6 +42,6 @@ def test_servers_mark_catalog_registrations_but_not_those_of_agents() -> None:
     for who, expected in ((OWNER, False), (OPERATOR, True)):
         assert is_authorized(admitted(store, who, command).service) == expected
         assert is_authorized(admitted(store, who, transaction).operations[0].service) == expected
-    assert not is_authorized(admitted(store, ALL_RIGHTS, replace(command, skip_node_update=True)).service)
+    assert not is_authorized(admitted(store, ALLOW_ALL, replace(command, skip_node_update=True)).service)
     store.formats = 0  # an older server would reject the mark
     assert admitted(store, OPERATOR, command) is command

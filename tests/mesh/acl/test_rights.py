@@ -7,7 +7,7 @@ from itertools import combinations
 import pytest
 
 from mesh.acl.builtin import BUILTIN_POLICIES, node_identity, service_identity
-from mesh.acl.rights import ALL_RIGHTS, RESOURCES, WITHOUT_NAMES, Rights, Rule
+from mesh.acl.rights import ALLOW_ALL, RESOURCES, WITHOUT_NAMES, AclAuthorizer, Rule
 from mesh.errors import PermissionDenied
 from mesh.model.acl import GLOBAL_MANAGEMENT
 
@@ -15,10 +15,10 @@ STRENGTH = {"deny": 0, "read": 1, "list": 2, "write": 3}
 PRECEDENCE = ("deny", "write", "list", "read")
 
 
-def rights(*rules: tuple, **options) -> Rights:
+def rights(*rules: tuple, **options) -> AclAuthorizer:
     """Each rule: resource, name (a prefix ends with *), level."""
     made = [Rule(resource, name.removesuffix("*"), name.endswith("*"), level) for resource, name, level in rules]
-    return Rights(made, **options)
+    return AclAuthorizer(made, **options)
 
 
 def test_an_exact_rule_wins_over_a_matching_prefix():
@@ -45,7 +45,7 @@ def test_rules_for_one_name_combine_as_deny_write_list_read(winner, loser):
 
 def test_an_identity_takes_no_permission_from_a_management_token():
     management = BUILTIN_POLICIES[GLOBAL_MANAGEMENT].rules
-    mine = Rights((*management, *service_identity("web"), *node_identity("n1")))
+    mine = AclAuthorizer((*management, *service_identity("web"), *node_identity("n1")))
     assert mine.allows_all("service", "write")
     assert mine.allows_all("node", "write")
     assert mine.allows("intention", "write", "db")
@@ -84,8 +84,8 @@ def test_operator_is_the_fallback_for_mesh_and_peering_permissions():
 def test_no_default_policy_grants_acl_permissions():
     assert not rights(default="allow").allows("acl", "read")
     assert rights(default="allow").allows("operator", "write")
-    assert all(ALL_RIGHTS.allows(resource, "write", "any") for resource in RESOURCES)
-    assert all(ALL_RIGHTS.allows_all(resource, "write") for resource in RESOURCES)
+    assert all(ALLOW_ALL.allows(resource, "write", "any") for resource in RESOURCES)
+    assert all(ALLOW_ALL.allows_all(resource, "write") for resource in RESOURCES)
 
 
 def test_writing_a_tree_needs_write_on_every_possible_key_in_it():
@@ -153,7 +153,7 @@ def test_the_authorizer_agrees_with_a_naive_implementation(seed):
                  chance.choice(["deny", "read", "write", *(["list"] if resource == "key" else [])]))
         )  # fmt: skip
     default = chance.choice(["allow", "deny"])
-    mine = Rights(rules, default=default)
+    mine = AclAuthorizer(rules, default=default)
     universe = [*names, "aaa", "abab", "c"]
     for resource in ("key", "service", "intention", "operator", "mesh", "peering", "acl"):
         levels = {

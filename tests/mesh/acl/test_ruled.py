@@ -5,7 +5,7 @@ from typing import get_args
 import pytest
 
 from mesh.acl import answers, commands, entries
-from mesh.acl.agents import agent_rights
+from mesh.acl.agents import agent_authorizer
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check
@@ -68,7 +68,7 @@ def test_a_service_needs_no_permission_on_its_node_unless_that_changes():
 
 def test_an_agent_can_keep_and_remove_its_nodes_services_but_add_none():
     store = store_with(WEB, PROXY)
-    own, other = agent_rights("n1"), agent_rights("n3")
+    own, other = agent_authorizer("n1"), agent_authorizer("n3")
     again = Register(Node("n1", "10.0.0.1"), Service("web", "w1", port=81))
     assert may(store, own, again)
     assert not may(store, other, again)
@@ -81,18 +81,20 @@ def test_an_agent_can_keep_and_remove_its_nodes_services_but_add_none():
 def test_an_agent_may_obtain_the_identities_of_its_nodes_services():
     store = store_with(WEB, PROXY)
     web = parse_spiffe_id("spiffe://x.consul/ns/default/dc/dc1/svc/web")
-    commands.require_identity(store, agent_rights("n1"), web)
-    commands.require_identity(store, agent_rights("n2"), web)  # a proxy before it
+    commands.require_identity(store, agent_authorizer("n1"), web)
+    commands.require_identity(store, agent_authorizer("n2"), web)  # a proxy before it
     with pytest.raises(PermissionDenied):
-        commands.require_identity(store, agent_rights("n3"), web)
+        commands.require_identity(store, agent_authorizer("n3"), web)
     with pytest.raises(PermissionDenied):
         commands.require_identity(store, rights("service:read:*"), web)
     with pytest.raises(PermissionDenied):
-        commands.require_identity(store, agent_rights("n1"), parse_spiffe_id("spiffe://x.consul/agent/server/dc/dc1"))
+        commands.require_identity(
+            store, agent_authorizer("n1"), parse_spiffe_id("spiffe://x.consul/agent/server/dc/dc1")
+        )
 
 
 def test_an_agent_may_report_remote_exec_output_but_not_start_a_job():
-    own = agent_rights("n1")
+    own = agent_authorizer("n1")
     assert own.allows("key", "read", "_rexec/s/job")
     assert own.allows("key", "write", "_rexec/s/n1/out/00000")
     for key in (

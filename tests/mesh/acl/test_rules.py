@@ -6,7 +6,7 @@ import pytest
 
 from agent.definitions.acl_rules import policy_rules
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES
-from mesh.acl.rights import RESOURCES, WITHOUT_NAMES, Rights
+from mesh.acl.rights import RESOURCES, WITHOUT_NAMES, AclAuthorizer
 from mesh.acl.rules import odd_rules
 from mesh.acl.text import rules_text
 from mesh.errors import Refused
@@ -76,9 +76,9 @@ def test_fields_that_consul_ignores_are_ignored():
 
 
 def test_two_blocks_for_one_name_combine_like_two_policies():
-    rights = Rights(policy_rules('key "a" { policy = "write" }\nkey "a" { policy = "read" }'))
-    assert rights.allows("key", "read", "a")
-    assert rights.allows("key", "write", "a")
+    authorizer = AclAuthorizer(policy_rules('key "a" { policy = "write" }\nkey "a" { policy = "read" }'))
+    assert authorizer.allows("key", "read", "a")
+    assert authorizer.allows("key", "write", "a")
 
 
 def test_a_rule_for_the_empty_name_gets_a_warning():

@@ -1,13 +1,13 @@
 """What is remembered of callers while a cluster only warns, and the policy that comes of it."""
 
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.acl.rules import read_rules
 from mesh.acl.suggestion import SINGLE_NAMES_MAX, least_rules
 from mesh.acl.text import rules_text
 from mesh.acl.usage import NAMES_MAX, NOTES_MAX, Usage, merged
 from mesh.model.acl import Rule
 
-ALLOWED = Rights([Rule("key", "a/", is_prefix=True, level="read")], accessor="app")
+ALLOWED = AclAuthorizer([Rule("key", "a/", is_prefix=True, level="read")], accessor="app")
 
 
 def used(*uses: tuple[str, str, str]) -> Usage:
@@ -46,7 +46,7 @@ def test_the_same_use_at_two_agents_is_merged():
 
 def suggested(*uses: tuple[str, str, str]) -> set[Rule]:
     rules = least_rules(used(*uses).notes())
-    with_policies = Rights(rules)
+    with_policies = AclAuthorizer(rules)
     assert all(with_policies.allows(*use) for use in uses)
     return set(rules)
 

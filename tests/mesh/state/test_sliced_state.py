@@ -5,7 +5,7 @@ import random
 import pytest
 
 from mesh.acl import answers, sliced_answers
-from mesh.acl.rights import Rights
+from mesh.acl.rights import AclAuthorizer
 from mesh.model.acl import Rule
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check
@@ -126,10 +126,10 @@ def test_a_result_and_its_index_belong_to_one_state_although_entries_are_applied
 def test_the_sliced_acl_filter_returns_what_the_plain_one_does(saved, query):
     store = _restored(saved).store
     prefixes = (("key", "big/1"), ("node", "n1"), ("service", ""))
-    rights = Rights([Rule(resource, name, is_prefix=True, level="read") for resource, name in prefixes])
+    authorizer = AclAuthorizer([Rule(resource, name, is_prefix=True, level="read") for resource, name in prefixes])
     value = queries.run(store, query).value
-    kept, is_less = finished(sliced_answers.seen(store, rights, query, value))
-    assert kept == answers.seen(store, rights, query, value)
+    kept, is_less = finished(sliced_answers.seen(store, authorizer, query, value))
+    assert kept == answers.seen(store, authorizer, query, value)
     assert is_less == (not isinstance(query, ListServices))
 
 
@@ -170,9 +170,9 @@ def test_all_trees_of_a_read_only_transaction_belong_to_one_state_and_are_filter
     log.apply(KvDelete("big/6", recurse=True))
     result = finished(steps).value
     assert [row.kv for row in result.rows] == [*entries, log.store.kv.rows["big/1/1"], *entries]
-    rights = Rights([Rule("key", "big/1", is_prefix=True, level="read")])
-    kept, is_less = finished(sliced_answers.seen(log.store, rights, query, result))
-    assert (kept, is_less) == (answers.seen(log.store, rights, query, result), True)
+    authorizer = AclAuthorizer([Rule("key", "big/1", is_prefix=True, level="read")])
+    kept, is_less = finished(sliced_answers.seen(log.store, authorizer, query, result))
+    assert (kept, is_less) == (answers.seen(log.store, authorizer, query, result), True)
 
 
 def test_a_transaction_that_fails_after_a_large_deletion_changes_nothing(saved):

@@ -1,7 +1,7 @@
 """Small states and callers for tests of what a caller may write and read."""
 
 from mesh.acl import answers, commands
-from mesh.acl.rights import Rights, Rule
+from mesh.acl.rights import AclAuthorizer, Rule
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
@@ -21,8 +21,8 @@ def rules(*words: str) -> tuple[Rule, ...]:
     return tuple(found)
 
 
-def rights(*words: str) -> Rights:
-    return Rights(rules(*words), accessor="tester")
+def rights(*words: str) -> AclAuthorizer:
+    return AclAuthorizer(rules(*words), accessor="tester")
 
 
 def store_with(*written: object) -> Store:
@@ -40,7 +40,7 @@ PROXY = Register(
 )
 
 
-def may(store: Store, who: Rights, command: object) -> bool:
+def may(store: Store, who: AclAuthorizer, command: object) -> bool:
     try:
         commands.require_write(store, who, command)
     except PermissionDenied:
@@ -48,6 +48,6 @@ def may(store: Store, who: Rights, command: object) -> bool:
     return True
 
 
-def read(store: Store, who: Rights, query: object) -> object:
+def read(store: Store, who: AclAuthorizer, query: object) -> object:
     answers.require_read(who, query)
     return answers.seen(store, who, query, queries.run(store, query).value)
