@@ -16,15 +16,15 @@ from pathlib import Path
 
 import trio
 
-from agent.api.observability.signals import SignalsApi
+from agent.api.observability.signals import TrafficMetricsApi
 from agent.http.params import Params
 from agent.http.request import ApiRequest
 from agent.rpc.calls import EdgesGatherCall, EdgesGathered, decode_result, encode_result
-from agent.state.backends.edge_board import SIGNALS_S
+from agent.state.backends.edge_board import METRICS_CACHE_S
 from agent.system.runtime import Runtime
 from mesh.model.change import Journal
 from mesh.signals.counts import Counts
-from mesh.signals.report import EdgeSignals, Signals
+from mesh.signals.report import EdgeMetrics, TrafficMetrics
 from tests.support.agents.processes import AgentProcess, cluster_of, cpu_seconds
 
 SERVICES, INSTANCES, NODES, EDGES = 500, 10, 50, 2000
@@ -101,9 +101,9 @@ def _share(agent: AgentProcess, seconds: float) -> float:
 
 def _edges_share() -> float:
     counts = Counts(6000, 60, 20, 0, (0, 0, 100, 2000, 3000, 800, 90, 10))
-    edges = tuple(EdgeSignals(f"s{n % 500}", f"s{n * 7 % 499}", "http", 100.0, counts, 1e9) for n in range(EDGES))
+    edges = tuple(EdgeMetrics(f"s{n % 500}", f"s{n * 7 % 499}", "http", 100.0, counts, 1e9) for n in range(EDGES))
     call = EdgesGatherCall(1.0)
-    sent = encode_result(call, EdgesGathered((), ("n1",), (), signals=Signals(edges)))
+    sent = encode_result(call, EdgesGathered((), ("n1",), (), signals=TrafficMetrics(edges)))
 
     async def gather(_: object) -> EdgesGathered:
         return decode_result(call, sent)
@@ -112,7 +112,7 @@ def _edges_share() -> float:
         return Journal()
 
     async def ask() -> float:
-        route = SignalsApi("dc1", gather, journal, Runtime()).routes()[0]
+        route = TrafficMetricsApi("dc1", gather, journal, Runtime()).routes()[0]
         used = time.process_time()
         for number in range(ANSWERS):
             # Another question each time, as equal ones share an answer.
@@ -121,7 +121,7 @@ def _edges_share() -> float:
         assert len(json.loads(response.body)["Edges"]) == EDGES
         return used / ANSWERS
 
-    return 100 * trio.run(ask) / SIGNALS_S
+    return 100 * trio.run(ask) / METRICS_CACHE_S
 
 
 def main() -> int:

@@ -12,7 +12,7 @@ FAILING_SHARE = 0.05
 FAILURES_MIN = 5
 
 
-class Signals(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+class TrafficMetrics(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """The traffic metrics of an edge or a service in /v1/mesh/traffic."""
 
     protocol: str = ""
@@ -38,14 +38,14 @@ class Signals(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
         return "warning" if self.denied else "" if self.requests else "faint"
 
 
-class EdgeRow(Signals, frozen=True, kw_only=True):
+class EdgeRow(TrafficMetrics, frozen=True, kw_only=True):
     """One caller's requests to one service."""
 
     source: str
     destination: str
 
 
-class ServiceRow(Signals, frozen=True, kw_only=True):
+class ServiceRow(TrafficMetrics, frozen=True, kw_only=True):
     """The metrics of one service, summed over its callers."""
 
     name: str

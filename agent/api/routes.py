@@ -49,7 +49,7 @@ from agent.api.observability.egress import EgressApi
 from agent.api.observability.overview import OverviewApi, security_of
 from agent.api.observability.proxies import ProxiesApi
 from agent.api.observability.remote_clusters import RemoteClustersApi
-from agent.api.observability.signals import SignalsApi
+from agent.api.observability.signals import TrafficMetricsApi
 from agent.api.observability.target_reports import TargetReportsApi
 from agent.api.observability.traffic import TrafficApi
 from agent.api.openapi import OpenApi
@@ -97,7 +97,7 @@ from mesh.acl.usage import Note
 from mesh.model.acl import Mode
 from mesh.signals.report import MetricsRequest
 
-SIGNALS_SINCE_S = 1.0  # older agents treat a traffic metrics request as an edges request with this window
+TRAFFIC_METRICS_SINCE_S = 1.0  # older agents treat a traffic metrics request as an edges request with this window
 
 
 class Api:
@@ -342,7 +342,7 @@ class Api:
         journal = Shared(partial(journal_of, backend))
 
         def signals(requested: MetricsRequest) -> Awaitable[EdgesGathered]:
-            return backend.ask(EdgesGatherCall(SIGNALS_SINCE_S, signals=requested))
+            return backend.ask(EdgesGatherCall(TRAFFIC_METRICS_SINCE_S, signals=requested))
 
         remote_security = Shared(partial(security_of, backend))
 
@@ -361,7 +361,7 @@ class Api:
                 security=security,
                 runtime=self._runtime,
             ).routes(),
-            *SignalsApi(datacenter, signals, journal, self._runtime).routes(),
+            *TrafficMetricsApi(datacenter, signals, journal, self._runtime).routes(),
             *EgressApi(datacenter, signals).routes(),
             *ProxiesApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *RemoteClustersApi(backend, datacenter, self._cache).routes(),

@@ -47,7 +47,7 @@ from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.failed_hosts import FailedHosts
 from agent.workers.groups import HostWorkers
 from agent.workers.process import default_workers
-from agent.workers.signals import SignalReader
+from agent.workers.signals import TrafficMetricsReader
 from agent.workers.views import WorkerViews
 from mesh.errors import ConfigError, MeshError
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
@@ -180,7 +180,7 @@ class Host:
         self.external_traffic = ExternalTraffic(trio.current_time)
         self.views = WorkerViews(self.workers, self.external_traffic)
         self.traffic = TrafficMemory(self.workers, self.external_traffic)
-        self._signals = SignalReader(
+        self._traffic_metrics = TrafficMetricsReader(
             self.workers,
             time.unix_time_s,
             self.leaves.ends,
@@ -198,7 +198,7 @@ class Host:
             polls,
             self.traffic,
             self.views,
-            self._signals.answer,
+            self._traffic_metrics.answer,
             self._runtime.random_source("edges"),
             node=self._config.node_name,
             cluster_size=cluster_size,
@@ -387,7 +387,7 @@ class Host:
             nursery.start_soon(self._keep_running, "failed host reporter", self._failed_hosts.run)
             nursery.start_soon(self._keep_running, "edge reporter", self._edges.run)
             nursery.start_soon(self._keep_running, "traffic history", self.traffic.run)
-            nursery.start_soon(self._keep_running, "traffic metrics reader", self._signals.run)
+            nursery.start_soon(self._keep_running, "traffic metrics reader", self._traffic_metrics.run)
             task_status.started()
 
     async def _run_synchronizer(self) -> None:

@@ -39,7 +39,7 @@ from mesh.model.session import Session
 from mesh.proxy.sync_status import NodeProxies, ProxySync
 from mesh.proxy.tap import Tapped, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.report import MetricsRequest, Signals
+from mesh.signals.report import MetricsRequest, TrafficMetrics
 from mesh.traffic.credentials import CredentialRef
 from mesh.wire import Codec, encode
 
@@ -952,7 +952,7 @@ class EdgesPollCall(LeaderCall[EdgesRequest], frozen=True, tag="edges_poll"):
     answers: int = 0
     listeners: tuple[ObservedListener, ...] = ()
     reports: tuple[TargetReport, ...] = ()
-    signals: Signals | None = None
+    signals: TrafficMetrics | None = None
     tapped: Tapped | None = None
     hold_s: float = 60.0
     proxies: tuple[ProxySync, ...] | None = None
@@ -965,7 +965,7 @@ class EdgesGathered(msgspec.Struct, frozen=True):
     answered: tuple[str, ...]
     missing: tuple[str, ...]
     reports: tuple[TargetReport, ...] = ()
-    signals: Signals | None = None
+    signals: TrafficMetrics | None = None
     tapped: tuple[Tapped, ...] = ()
     proxies: tuple[NodeProxies, ...] = ()
 

@@ -22,7 +22,7 @@ from mesh.errors import LimitExceeded, MeshError, Unreachable
 from mesh.proxy.sync_status import ProxySync
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.report import MetricsRequest, Signals
+from mesh.signals.report import MetricsRequest, TrafficMetrics
 from mesh.wire import encode
 
 _LOG = logging.getLogger("mesh.edges")
@@ -158,7 +158,7 @@ class EdgeReporter:
         backend: EdgePolls,
         traffic: TrafficMemory,
         views: Views,
-        signals: Callable[[MetricsRequest], Signals],
+        signals: Callable[[MetricsRequest], TrafficMetrics],
         rng: random.Random,
         *,
         node: str,
@@ -175,7 +175,7 @@ class EdgeReporter:
         self._backend = backend
         self._traffic = traffic
         self._views = views
-        self._signals = signals
+        self._traffic_metrics = signals
         self._rng = rng
         self._node = node
 
@@ -201,7 +201,7 @@ class EdgeReporter:
         if asked.proxies:
             return replace(call, proxies=self._proxies())
         if asked.signals is not None:
-            return replace(call, signals=self._signals(asked.signals))
+            return replace(call, signals=self._traffic_metrics(asked.signals))
         if asked.tap is not None:
             return replace(call, tapped=await self._tap(asked.tap))
         if asked.towards:

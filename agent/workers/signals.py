@@ -12,14 +12,14 @@ from agent.workers.place import Worker
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.signals.egress import EgressHistory
 from mesh.signals.memory import Memory, Shown
-from mesh.signals.report import MetricsRequest, Signals, Silent, build_report
+from mesh.signals.report import MetricsRequest, Silent, TrafficMetrics, build_report
 
 READ_S = 10.0
 WORKER_TIMEOUT_S = 2.0
 WORKER_PROTOCOL = 6  # the first protocol version that supports `Count`
 
 
-class SignalReader:
+class TrafficMetricsReader:
     """A task that polls the proxy workers' traffic metrics and stores their history.
 
     The arguments are functions. `unix_time_s` returns a time that all agents agree on, because their metrics are summed
@@ -43,10 +43,10 @@ class SignalReader:
         self._memory = Memory()
         self._egress = EgressHistory()
 
-    def answer(self, asked: MetricsRequest) -> Signals:
+    def answer(self, asked: MetricsRequest) -> TrafficMetrics:
         """Return the stored traffic metrics that match the query."""
         if asked.egress:
-            return Signals(egress=self._egress.rows())
+            return TrafficMetrics(egress=self._egress.rows())
         found = build_report(self._memory, asked)
         if not asked.window_s:
             return found

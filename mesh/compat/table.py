@@ -368,7 +368,9 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Where": "agent.http.permission:Where",
         "Without": "agent.http.permission:Without",
     },
+    "agent.api.observability.signals": {"SignalsApi": "agent.api.observability.signals:TrafficMetricsApi"},
     "agent.api.query_descriptions": {"describe_parameter": "agent.api.released:describe_parameter"},
+    "agent.api.routes": {"SIGNALS_SINCE_S": "agent.api.routes:TRAFFIC_METRICS_SINCE_S"},
     "agent.api.service_mesh.chain_shape": {"chain_shape": "agent.api.service_mesh.chain_shape:chain_json"},
     "agent.api.service_mesh.entry_status": {
         "shape_with_status": "agent.api.service_mesh.entry_status:json_with_status"
@@ -400,6 +402,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "FAILING_SHARE": "agent.analysis.traffic_metrics:FAILING_SHARE",
         "FAILURES_MIN": "agent.analysis.traffic_metrics:FAILURES_MIN",
         "ServiceRow": "agent.analysis.traffic_metrics:ServiceRow",
+        "Signals": "agent.analysis.traffic_metrics:TrafficMetrics",
         "Silent": "agent.analysis.traffic_metrics:Silent",
         "WARNING_SHARE": "agent.analysis.traffic_metrics:WARNING_SHARE",
     },
@@ -558,6 +561,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "with_rules": "mesh.proxyconfig.render:with_rules",
     },
     "agent.state.backends.asking": {"AskingBackend": "agent.state.backends.asking:RpcBackend"},
+    "agent.state.backends.edge_board": {
+        "SIGNALS_MAX": "agent.state.backends.edge_board:METRICS_CACHED_MAX",
+        "SIGNALS_PER_S": "agent.state.backends.edge_board:METRICS_PER_S",
+        "SIGNALS_S": "agent.state.backends.edge_board:METRICS_CACHE_S",
+    },
     "agent.state.guard": {"Judge": "agent.state.guard:AuthorizerLookup"},
     "agent.watches": {
         "ResultT": "mesh.model.steps:ResultT",
@@ -567,6 +575,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Watches": "agent.state.watches:Watches",
     },
     "agent.watches.views": {"News": "agent.watches.views:Update"},
+    "agent.workers.signals": {"SignalReader": "agent.workers.signals:TrafficMetricsReader"},
     "agent.workers.supervisor": {"REPLACED_IDLE_S": "agent.workers.drainer:REPLACED_IDLE_S"},
     "mesh.acl.agents": {
         "AgentRights": "mesh.acl.agents:AgentAuthorizer",
@@ -717,7 +726,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "stored_of": "mesh.compat.overlay:stored_of",
     },
     "mesh.signals.report": {
+        "EdgeSignals": "mesh.signals.report:EdgeMetrics",
+        "Signals": "mesh.signals.report:TrafficMetrics",
         "SignalsAsked": "mesh.signals.report:MetricsRequest",
+        "SignalsSum": "mesh.signals.report:MetricsSum",
         "answer": "mesh.signals.report:build_report",
     },
     "mesh.state.acl_copies": {"news": "mesh.state.acl_copies:next_updates"},

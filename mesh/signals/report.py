@@ -25,7 +25,7 @@ class MetricsRequest(msgspec.Struct, frozen=True):
     egress: bool = False
 
 
-class EdgeSignals(msgspec.Struct, frozen=True, array_like=True):
+class EdgeMetrics(msgspec.Struct, frozen=True, array_like=True):
     """The traffic from one caller to one service.
 
     `rate` is in requests per second. `last_at_s` is the Unix time of the latest request, or 0 if it is unknown.
@@ -47,7 +47,7 @@ class Silent(msgspec.Struct, frozen=True, array_like=True):
     address: str
 
 
-class Signals(msgspec.Struct, frozen=True):
+class TrafficMetrics(msgspec.Struct, frozen=True):
     """A report of traffic metrics, from one agent or merged from several.
 
     `edges` is the traffic by caller and service. `minutes` is the totals per minute, keyed by minutes since the epoch.
@@ -55,41 +55,41 @@ class Signals(msgspec.Struct, frozen=True):
     whose application is not listening.
     """
 
-    edges: tuple[EdgeSignals, ...] = ()
+    edges: tuple[EdgeMetrics, ...] = ()
     minutes: dict[int, Counts] = {}
     certificate_ends: dict[str, float] = {}
     silent: tuple[Silent, ...] = ()
     egress: tuple[EgressRow, ...] | None = None  # None unless it was requested; older agents never report it
 
 
-def build_report(memory: Memory, asked: MetricsRequest) -> Signals:
+def build_report(memory: Memory, asked: MetricsRequest) -> TrafficMetrics:
     """Build one agent's traffic report from its history of request counts.
 
     A caller and service that had traffic in the last hour, but not in the requested window, appear with zero counts.
     """
     if not asked.window_s:
-        return Signals(minutes=memory.minutes(fold(asked.service)))
+        return TrafficMetrics(minutes=memory.minutes(fold(asked.service)))
     covered_s, counts = memory.window(asked.window_s)
     edges = [
-        EdgeSignals(*edge, found.requests / covered_s if covered_s else 0.0, found, last_at_s)
+        EdgeMetrics(*edge, found.requests / covered_s if covered_s else 0.0, found, last_at_s)
         for edge, last_at_s in memory.last_at.items()
         for found in (counts.get(edge, NOTHING),)
     ]
     edges.sort(key=lambda one: -one.counts.requests)
-    return Signals(tuple(edges[:EDGES_MAX]))
+    return TrafficMetrics(tuple(edges[:EDGES_MAX]))
 
 
-class SignalsSum:
+class MetricsSum:
     """The sum of several agents' reports, to which one report is added at a time."""
 
     def __init__(self) -> None:
-        self._edges: dict[Edge, EdgeSignals] = {}
+        self._edges: dict[Edge, EdgeMetrics] = {}
         self._minutes: dict[int, Counts] = {}
         self._ends: dict[str, float] = {}
         self._silent: list[Silent] = []
         self._egress: dict[EgressKey, EgressRow] | None = None
 
-    def add(self, report: Signals) -> None:
+    def add(self, report: TrafficMetrics) -> None:
         """Add one agent's report."""
         edges, minutes, ends = self._edges, self._minutes, self._ends
         for edge in report.edges:
@@ -104,9 +104,9 @@ class SignalsSum:
             self._egress = self._egress or {}
             add_rows(self._egress, report.egress)
 
-    def total(self) -> Signals:
+    def total(self) -> TrafficMetrics:
         """Return the added reports as one."""
-        return Signals(
+        return TrafficMetrics(
             tuple(edge for _, edge in sorted(self._edges.items())),
             dict(sorted(self._minutes.items())),
             dict(self._ends),
@@ -115,15 +115,15 @@ class SignalsSum:
         )
 
 
-def merged(answers: Iterable[Signals]) -> Signals:
+def merged(answers: Iterable[TrafficMetrics]) -> TrafficMetrics:
     """Merge the reports of several agents into one."""
-    reports = SignalsSum()
+    reports = MetricsSum()
     for one in answers:
         reports.add(one)
     return reports.total()
 
 
-def without_denied_failures(edge: EdgeSignals) -> EdgeSignals:
+def without_denied_failures(edge: EdgeMetrics) -> EdgeMetrics:
     """Return a merged TCP edge without the failures that its denials explain. Return other edges unchanged.
 
     The caller's sidecar sees a denied connection only as closed or reset, and counts a reset as a failure.
@@ -134,23 +134,23 @@ def without_denied_failures(edge: EdgeSignals) -> EdgeSignals:
     return replace(edge, counts=replace(counts, failed=max(counts.overflowed, counts.failed - counts.denied)))
 
 
-def by_destination(edges: Iterable[EdgeSignals]) -> tuple[EdgeSignals, ...]:
+def by_destination(edges: Iterable[EdgeMetrics]) -> tuple[EdgeMetrics, ...]:
     """Sum the traffic of all callers for each destination service and protocol. `source` is empty in the sums.
 
     A service's busiest protocol comes last, because views with one row for each service show the last sum.
     """
-    found: dict[tuple[str, str], EdgeSignals] = {}
+    found: dict[tuple[str, str], EdgeMetrics] = {}
     for edge in edges:
         key = edge.destination, edge.protocol
         whole = edge
         if edge.counts.denied > edge.counts.requests:  # callers without a sidecar are counted only when denied
             whole = replace(edge, counts=replace(edge.counts, requests=edge.counts.denied))
-        found[key] = _sum(found.get(key) or EdgeSignals("", *key, 0.0, NOTHING), whole)
+        found[key] = _sum(found.get(key) or EdgeMetrics("", *key, 0.0, NOTHING), whole)
     return tuple(sorted(found.values(), key=lambda one: (one.destination, one.counts.requests, one.protocol)))
 
 
-def _sum(one: EdgeSignals, other: EdgeSignals) -> EdgeSignals:
-    return EdgeSignals(
+def _sum(one: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
+    return EdgeMetrics(
         one.source,
         one.destination,
         one.protocol,

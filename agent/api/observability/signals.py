@@ -26,7 +26,7 @@ from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
 from mesh.signals.counts import percentile
 from mesh.signals.memory import WINDOW_S_MAX
-from mesh.signals.report import EdgeSignals, MetricsRequest, Signals, by_destination, without_denied_failures
+from mesh.signals.report import EdgeMetrics, MetricsRequest, TrafficMetrics, by_destination, without_denied_failures
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10
@@ -126,7 +126,7 @@ class History(TypedDict):
     Changes: Annotated[list[HistoryChange], "The changes, newest first"]
 
 
-class SignalsApi(Endpoints):
+class TrafficMetricsApi(Endpoints):
     """The traffic and history endpoints.
 
     `gather` queries every agent, and `journal` returns a server's recent changes.
@@ -167,17 +167,17 @@ class SignalsApi(Endpoints):
         if not WINDOW_S_MIN <= window_s <= WINDOW_S_MAX:
             raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
         gathered = await self._gather(MetricsRequest(window_s))
-        signals, authorizer = _signals(gathered), request.rights
-        edges = _seen(map(without_denied_failures, signals.edges), authorizer)
+        metrics, authorizer = _metrics_of(gathered), request.rights
+        edges = _seen(map(without_denied_failures, metrics.edges), authorizer)
         service = fold(request.params.get("service"))
         expiry = {
             name: _moment(end)
-            for name, end in sorted(signals.certificate_ends.items())
+            for name, end in sorted(metrics.certificate_ends.items())
             if service in ("", fold(name)) and authorizer.allows("service", "read", name)
         }
         not_listening: list[SilentApplication] = [
             {"Service": one.service, "Node": one.node, "Address": one.address}
-            for one in signals.silent
+            for one in metrics.silent
             if service in ("", fold(one.service))
             and authorizer.allows("service", "read", one.service)
             and authorizer.allows("node", "read", one.node)
@@ -226,7 +226,7 @@ class SignalsApi(Endpoints):
                     "Denied": counts.denied,
                     "P99Ms": _percentiles(counts.latencies)[1],
                 }
-                for minute, counts in _signals(gathered).minutes.items()
+                for minute, counts in _metrics_of(gathered).minutes.items()
             ],
             "Changes": [
                 {
@@ -243,8 +243,8 @@ class SignalsApi(Endpoints):
         return json_response(json_form)
 
 
-def _signals(gathered: EdgesGathered) -> Signals:
-    return gathered.signals or Signals()
+def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:
+    return gathered.signals or TrafficMetrics()
 
 
 def _missing(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
@@ -256,7 +256,7 @@ def _missing(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
     return [node for node in sorted(missing) if authorizer.allows("node", "read", node)]
 
 
-def _seen(edges: Iterable[EdgeSignals], authorizer: AclAuthorizer) -> tuple[EdgeSignals, ...]:
+def _seen(edges: Iterable[EdgeMetrics], authorizer: AclAuthorizer) -> tuple[EdgeMetrics, ...]:
     """Filter traffic metrics to the pairs of source and destination on which the caller has `service:read`.
 
     An empty or wildcard source needs no permission.
@@ -286,7 +286,7 @@ def _percentiles(latencies: Sequence[int]) -> tuple[float | None, float | None, 
 _moment = lru_cache(1024)(rfc3339)  # many edges share a timestamp, because an agent samples them together
 
 
-def _golden(edge: EdgeSignals) -> Golden:
+def _golden(edge: EdgeMetrics) -> Golden:
     counts = edge.counts
     median, p99, is_bound = _percentiles(counts.latencies)
     return {

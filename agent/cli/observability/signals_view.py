@@ -9,7 +9,7 @@ import click
 import msgspec
 from rich.cells import cell_len, set_cell_size
 
-from agent.analysis.traffic_metrics import Level, Signals, Traffic
+from agent.analysis.traffic_metrics import Level, Traffic, TrafficMetrics
 from agent.cli.common.output import printable
 from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
@@ -44,7 +44,7 @@ class Row(NamedTuple):
     names: tuple[str, ...]
     cells: tuple[str, ...]
     level: Level
-    signals: Signals
+    signals: TrafficMetrics
 
 
 class Table(NamedTuple):
@@ -74,9 +74,9 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
     silent = {fold(one.service): str(one) for one in traffic.silent if fold(one.service) in called}
     rows = []
     for key in called.keys() | states.keys():
-        signals, state = called.get(key), states.get(key)
-        name = state.name if state else signals.name if signals else key
-        known: Signals = signals or Signals()
+        metrics, state = called.get(key), states.get(key)
+        name = state.name if state else metrics.name if metrics else key
+        known: TrafficMetrics = metrics or TrafficMetrics()
         level = known.level
         if state is not None and state.passing < state.instances:
             # The same thresholds as in the web UI (`ofHealth` in judge.js).
@@ -91,10 +91,10 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
     return Table(("SERVICE", *_NUMBERS, "INSTANCES", "WHY"), tuple(rows))
 
 
-def _counted_cause(signals: Signals) -> str:
-    if signals.not_http:
+def _counted_cause(metrics: TrafficMetrics) -> str:
+    if metrics.not_http:
         return "callers send data that is not HTTP: set its Protocol to tcp"
-    return "its callers' circuit breaker rejects calls" if signals.overflowed else ""
+    return "its callers' circuit breaker rejects calls" if metrics.overflowed else ""
 
 
 def edges_table(traffic: Traffic, service: str = "") -> Table:
@@ -129,17 +129,17 @@ def _severity(row: Row) -> int:
     return ("faint", "", "warning", "failing").index(row.level)
 
 
-def _cells(signals: Signals) -> tuple[str, ...]:
-    if not signals.requests:
+def _cells(metrics: TrafficMetrics) -> tuple[str, ...]:
+    if not metrics.requests:
         return ("-",) * len(_NUMBERS)
-    bound = "≤" if signals.atmost else ""
-    latencies = [bound + duration(one) if one is not None else "-" for one in (signals.p50_ms, signals.p99_ms)]
-    return (rate(signals.rate), _success(signals), *latencies, str(signals.denied) if signals.denied else "-")
+    bound = "≤" if metrics.atmost else ""
+    latencies = [bound + duration(one) if one is not None else "-" for one in (metrics.p50_ms, metrics.p99_ms)]
+    return (rate(metrics.rate), _success(metrics), *latencies, str(metrics.denied) if metrics.denied else "-")
 
 
-def _success(signals: Signals) -> str:
+def _success(metrics: TrafficMetrics) -> str:
     """Format the share of requests that were neither failed nor denied, followed by any denied share."""
-    requests, failed, denied = signals.requests, signals.failed, signals.denied
+    requests, failed, denied = metrics.requests, metrics.failed, metrics.denied
     if denied >= requests:
         return "all denied"
     if requests < 20 and failed:
@@ -174,10 +174,10 @@ def duration(milliseconds: float) -> str:
     return f"{milliseconds:.1f}ms" if milliseconds < 9.95 else f"{milliseconds:.0f}ms"
 
 
-def _last(signals: Signals) -> str:
-    if signals.last_at is None:
+def _last(metrics: TrafficMetrics) -> str:
+    if metrics.last_at is None:
         return "-"
-    at = datetime.fromisoformat(signals.last_at)
+    at = datetime.fromisoformat(metrics.last_at)
     return at.astimezone().strftime("%H:%M:%S")
 
 

@@ -18,16 +18,16 @@ from agent.system.turn import Turn
 from mesh.authz.observed import ObservedListener, merged
 from mesh.errors import LimitExceeded, NotLeader
 from mesh.proxy.sync_status import NodeProxies
-from mesh.signals.report import MetricsRequest, Signals, SignalsSum
+from mesh.signals.report import MetricsRequest, MetricsSum, TrafficMetrics
 
 POLL_S = EdgesPollCall("").hold_s  # duration of a long poll that specifies none
 GATHER_S = 3.0  # agents that have not responded by then are reported as missing
 GATHERED_PER_S = 750  # in a cluster with more agents than respond within GATHER_S at this rate, the wait is longer
 GATHERS_MAX = 8  # maximum number of queued queries
 EXPECTED_CHECK_S = 0.1
-SIGNALS_S = 9.0  # cache lifetime of traffic metrics; agents sample their counters every 10 s
-SIGNALS_PER_S = 100  # reports per second that repeating a query may cost; larger clusters cache for longer
-SIGNALS_MAX = 64
+METRICS_CACHE_S = 9.0  # cache lifetime of traffic metrics; agents sample their counters every 10 s
+METRICS_PER_S = 100  # reports per second that repeating a query may cost; larger clusters cache for longer
+METRICS_CACHED_MAX = 64
 TAP_BYTES_MAX = 4 * 1024 * 1024  # tapped requests per result, shared among all agents
 
 
@@ -44,7 +44,9 @@ class EdgeBoard:
         self._responses: dict[str, EdgesPollCall] = {}
         self._gathering = trio.Lock()
         self._gathers = 0
-        self._signals: dict[MetricsRequest, tuple[float, EdgesGathered]] = {}  # cached results, with expiry times
+        self._cached_metrics: dict[
+            MetricsRequest, tuple[float, EdgesGathered]
+        ] = {}  # cached results, with expiry times
         self._deposed = trio.Event()
 
     def abandon(self) -> None:
@@ -97,16 +99,16 @@ class EdgeBoard:
                 recent = self._recent(request)  # the previous holder of the lock may have cached it
                 if recent is None:
                     recent = await self._gather(call, expected)
-                    if len(self._signals) >= SIGNALS_MAX:
-                        self._signals.clear()
-                    lifetime_s = max(SIGNALS_S, len(recent.answered) / SIGNALS_PER_S)
-                    self._signals[request] = trio.current_time() + lifetime_s, recent
+                    if len(self._cached_metrics) >= METRICS_CACHED_MAX:
+                        self._cached_metrics.clear()
+                    lifetime_s = max(METRICS_CACHE_S, len(recent.answered) / METRICS_PER_S)
+                    self._cached_metrics[request] = trio.current_time() + lifetime_s, recent
                 return recent
         finally:
             self._gathers -= 1
 
     def _recent(self, request: MetricsRequest) -> EdgesGathered | None:
-        until, found = self._signals.get(request, (-math.inf, None))
+        until, found = self._cached_metrics.get(request, (-math.inf, None))
         return found if trio.current_time() < until else None
 
     async def _gather(self, call: EdgesGatherCall, expected: Callable[[], Iterable[str]]) -> EdgesGathered:
@@ -136,14 +138,14 @@ class EdgeBoard:
             responded,
             tuple(sorted(set(expected()) - set(responded))),
             tuple(one for result in responses for one in result.reports),
-            await _merged_signals(responses) if call.signals else None,
+            await _merge_metrics(responses) if call.signals else None,
             tuple(result.tapped for result in responses if result.tapped is not None),
             tuple(NodeProxies(result.node, result.proxies) for result in responses if result.proxies is not None),
         )
 
 
-async def _merged_signals(responses: Sequence[EdgesPollCall]) -> Signals:
-    reports, turn = SignalsSum(), Turn()
+async def _merge_metrics(responses: Sequence[EdgesPollCall]) -> TrafficMetrics:
+    reports, turn = MetricsSum(), Turn()
     for result in responses:
         if result.signals is not None:
             reports.add(result.signals)

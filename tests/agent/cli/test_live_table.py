@@ -3,7 +3,7 @@
 import pytest
 from rich.cells import cell_len
 
-from agent.analysis.traffic_metrics import EdgeRow, ServiceRow, Signals, Silent, Traffic
+from agent.analysis.traffic_metrics import EdgeRow, ServiceRow, Silent, Traffic, TrafficMetrics
 from agent.cli.observability.live_table import LiveTable
 from agent.cli.observability.signals_view import (
     Overview,
@@ -153,10 +153,10 @@ def test_denied_calls_are_shown_separately_from_successes(requests, failed, deni
 
 
 def test_a_few_failures_are_not_highlighted():
-    assert Signals(requests=4, failed=4).level == ""
-    assert Signals(requests=400, failed=5).level == "warning"
-    assert Signals(requests=50, failed=5).level == "failing"
-    assert Signals(requests=50, denied=5).level == "warning"
+    assert TrafficMetrics(requests=4, failed=4).level == ""
+    assert TrafficMetrics(requests=400, failed=5).level == "warning"
+    assert TrafficMetrics(requests=50, failed=5).level == "failing"
+    assert TrafficMetrics(requests=50, denied=5).level == "warning"
 
 
 def test_the_title_counts_one_row_in_the_singular() -> None:

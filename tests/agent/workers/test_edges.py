@@ -20,14 +20,14 @@ from agent.rpc.calls import (
     encode_result,
 )
 from agent.rpc.frames import CALL_BYTES_MAX
-from agent.state.backends.edge_board import EXPECTED_CHECK_S, GATHER_S, GATHERS_MAX, POLL_S, SIGNALS_S, EdgeBoard
+from agent.state.backends.edge_board import EXPECTED_CHECK_S, GATHER_S, GATHERS_MAX, METRICS_CACHE_S, POLL_S, EdgeBoard
 from agent.workers.edges import EdgeReporter, TrafficMemory
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.errors import LimitExceeded, NotLeader, Refused, Unreachable
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport
 from mesh.signals.counts import Counts
-from mesh.signals.report import EdgeSignals, MetricsRequest, Signals
+from mesh.signals.report import EdgeMetrics, MetricsRequest, TrafficMetrics
 
 
 def saw(service: str, count: int) -> tuple[ObservedListener, ...]:
@@ -131,7 +131,7 @@ async def test_a_large_cluster_has_longer_to_respond_and_is_queried_less_often(a
 
     async def respond(node: str) -> None:
         await trio.sleep(3.5)
-        await board.poll(EdgesPollCall(node, 1, signals=Signals()))
+        await board.poll(EdgesPollCall(node, 1, signals=TrafficMetrics()))
 
     for node in nodes[:1500]:
         nursery.start_soon(respond, node)
@@ -340,8 +340,8 @@ def test_calls_and_responses_survive_the_wire(seed):
     assert decode_result(call, encode_result(call, gathered)) == gathered
 
 
-def signals(asked: MetricsRequest) -> Signals:
-    return Signals((EdgeSignals("web", "api", "http", 1.0, Counts(int(asked.window_s))),))
+def signals(asked: MetricsRequest) -> TrafficMetrics:
+    return TrafficMetrics((EdgeMetrics("web", "api", "http", 1.0, Counts(int(asked.window_s))),))
 
 
 async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_clock, nursery):
@@ -371,6 +371,6 @@ async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_
     assert responses[0].missing == ("old",)
     assert (responses[0].listeners, responses[0].signals.edges[0].counts) == ((), Counts(120))
     assert responses == [responses[0]] * 5
-    await trio.sleep(SIGNALS_S)
+    await trio.sleep(METRICS_CACHE_S)
     await page()
     assert len(asked) == 4

@@ -6,7 +6,15 @@ import pytest
 
 from mesh.signals.counts import Counts, percentile
 from mesh.signals.memory import EDGES_MAX, Counted, Memory, Shown
-from mesh.signals.report import EdgeSignals, MetricsRequest, Signals, Silent, build_report, by_destination, merged
+from mesh.signals.report import (
+    EdgeMetrics,
+    MetricsRequest,
+    Silent,
+    TrafficMetrics,
+    build_report,
+    by_destination,
+    merged,
+)
 
 BOUNDS = (10.0, 100.0, 250.0)
 WEB_API = ("web", "api", "http")
@@ -124,18 +132,18 @@ def test_agent_reports_add_up_in_any_order():
     (service,) = by_destination(whole.edges)
     assert service.counts.requests == sum(edge.counts.requests for one in responses for edge in one.edges)
     assert service.rate == pytest.approx(service.counts.requests / 10.0)
-    assert merged([]) == Signals()
+    assert merged([]) == TrafficMetrics()
 
 
 def test_a_services_total_includes_the_denied_calls_of_callers_without_a_sidecar():
-    edges = [EdgeSignals("web", "api", "http", 1.0, Counts(60)), EdgeSignals("", "api", "http", 0.0, Counts(denied=90))]
+    edges = [EdgeMetrics("web", "api", "http", 1.0, Counts(60)), EdgeMetrics("", "api", "http", 0.0, Counts(denied=90))]
     (service,) = by_destination(edges)
     assert (service.counts.requests, service.counts.denied) == (150, 90)
 
 
 def test_every_agent_reports_its_applications_that_do_not_listen():
     one, other = (Silent("api", node, "127.0.0.1:80") for node in ("n1", "n2"))
-    assert merged([Signals(silent=(other,)), Signals(silent=(one,))]).silent == (one, other)
+    assert merged([TrafficMetrics(silent=(other,)), TrafficMetrics(silent=(one,))]).silent == (one, other)
 
 
 @pytest.mark.parametrize(
@@ -161,5 +169,5 @@ def test_a_few_failures_among_many_rank_better_than_one_of_one():
 
 
 def test_a_services_busiest_protocol_comes_last():
-    edges = [EdgeSignals("web", "api", "http", 1.0, Counts(60)), EdgeSignals("web", "api", "tcp", 0.0, Counts())]
+    edges = [EdgeMetrics("web", "api", "http", 1.0, Counts(60)), EdgeMetrics("web", "api", "tcp", 0.0, Counts())]
     assert [one.protocol for one in by_destination(edges)] == ["tcp", "http"]
