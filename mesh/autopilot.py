@@ -7,7 +7,7 @@ import msgspec
 from mesh.model.autopilot import AutopilotConfig
 
 
-class ServerFacts(msgspec.Struct, frozen=True):
+class ServerInputs(msgspec.Struct, frozen=True):
     """The facts from which autopilot on the leader decides whether one Raft server is healthy.
 
     `is_alive` is true if gossip reports the server as alive. `last_term` and `last_index` identify the last log entry
@@ -36,7 +36,7 @@ class Autopilot:
         self._health: dict[str, Health] = {}
 
     def observe(
-        self, servers: Sequence[ServerFacts], leader: ServerFacts, config: AutopilotConfig, now: float
+        self, servers: Sequence[ServerInputs], leader: ServerInputs, config: AutopilotConfig, now: float
     ) -> dict[str, Health]:
         """Evaluate the health of each server, and return the health by node ID.
 
@@ -73,13 +73,13 @@ def may_lose_one(voters: int, living: int, living_min: int) -> bool:
     return living >= living_min and living > voters // 2
 
 
-def may_demote(node_id: str, servers: Sequence[ServerFacts], health: dict[str, Health], voters_min: int) -> bool:
+def may_demote(node_id: str, servers: Sequence[ServerInputs], health: dict[str, Health], voters_min: int) -> bool:
     """Return True if at least `voters_min` voters remain without `node_id`, and a majority of them is healthy."""
     others = [server for server in servers if server.is_voter and server.node_id != node_id]
     return len(others) >= voters_min and sum(health[server.node_id].is_healthy for server in others) > len(others) // 2
 
 
-def failure_tolerance(servers: Sequence[ServerFacts], health: dict[str, Health]) -> int:
+def failure_tolerance(servers: Sequence[ServerInputs], health: dict[str, Health]) -> int:
     """Return the number of additional voters that can fail without loss of quorum."""
     voters = [server for server in servers if server.is_voter]
     healthy = sum(health[server.node_id].is_healthy for server in voters)

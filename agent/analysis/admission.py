@@ -21,7 +21,7 @@ from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.intention import Intention
 from mesh.model.remotes import RemoteCluster
 from mesh.names import ServiceRef
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 from mesh.proxyconfig.proxy_defaults import with_defaults
@@ -68,8 +68,8 @@ class InboundSidecar:
             registered = Service(service, service, port=_ANY_PORT)
         self._service, self._port_name = service, port_name
         self._proxy = with_defaults(registered.proxy or Proxy(service), config)
-        self._facts = SidecarFacts(
-            host=HostFacts("", LOOPBACK, default_allow),
+        self._inputs = SidecarInputs(
+            host=HostInputs("", LOOPBACK, default_allow),
             service=replace(registered, proxy=self._proxy),
             application_port=_ANY_PORT,
             roots=CaRoots(),
@@ -80,16 +80,16 @@ class InboundSidecar:
             upstreams={},
             remotes=remotes,
         )
-        self._rendered = self._render(self._facts)
+        self._rendered = self._render(self._inputs)
 
-    def _render(self, facts: SidecarFacts) -> "_Rendered | None":
-        inbound = inbound_listener(facts, self._proxy, [])
+    def _render(self, inputs: SidecarInputs) -> "_Rendered | None":
+        inbound = inbound_listener(inputs, self._proxy, [])
         if inbound is None:
             return None
-        issuers = token_issuers(facts, inbound, [])
-        ports = with_tokens(facts, self._proxy, inbound, issuers, []).ports
+        issuers = token_issuers(inputs, inbound, [])
+        ports = with_tokens(inputs, self._proxy, inbound, issuers, []).ports
         listener = next((one for one in ports if one.port_name == self._port_name), ports[0])
-        config = config_of(listener, self._service, ext_authz=facts.workload.ext_authz)
+        config = config_of(listener, self._service, ext_authz=inputs.workload.ext_authz)
         assert config.authorization is not None
         return _Rendered(config, config.authorization, issuers)
 
@@ -124,10 +124,10 @@ class InboundSidecar:
         return decision, head.target.decode(errors="replace") if decision.status == 200 else ""
 
     def _decide_connection(self, caller: ServiceRef, rendered: "_Rendered") -> Admission:
-        facts, listener = self._facts, rendered.listener
+        inputs, listener = self._inputs, rendered.listener
         verdict = connection_verdict(rendered.rules, caller)
         default_port = self._proxy.local_service_port or _ANY_PORT
-        unverifiable = unverifiable_ports(facts.config, facts.workload, self._proxy, default_port)
+        unverifiable = unverifiable_ports(inputs.config, inputs.workload, self._proxy, default_port)
         if not verdict.allowed and listener.port_name in unverifiable:
             reason = f"a RequestAuthentication selects {self._service}, but its protocol is not HTTP"
             return Admission(403, "a RequestAuthentication, which needs protocol http", reason)
@@ -147,7 +147,7 @@ class InboundSidecar:
 
     def _described(self, verdict: Verdict, caller: ServiceRef) -> Admission:
         by = verdict.rule or BY_DEFAULT
-        reason = decision_reason(verdict, caller.name, self._service, self._facts.intentions)
+        reason = decision_reason(verdict, caller.name, self._service, self._inputs.intentions)
         if verdict.audit_denied:
             return Admission(200, f"audit mode, which only reports the denial by {by}", reason)
         return Admission(200 if verdict.allowed else 403, by, reason)

@@ -8,7 +8,7 @@ from mesh.model.catalog import Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import implied_upstream, upstream_label
 from mesh.names import fold
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.traffic.ports import Port
 
 
@@ -16,10 +16,10 @@ class CalledPort:
     """One port of the service `label`. `wanted` is its name or number, or empty if the caller's upstreams decide."""
 
     def __init__(
-        self, label: str, wanted: str, callers: Iterable[ServiceHealth], facts: UpstreamFacts, here: Surroundings
+        self, label: str, wanted: str, callers: Iterable[ServiceHealth], facts: UpstreamInputs, here: CallerContext
     ) -> None:
         assert facts.chain is not None
-        self._label, self._chain, self._facts, self._here = label, facts.chain, facts, here
+        self._label, self._chain, self._inputs, self._here = label, facts.chain, facts, here
         upstream = self._upstream(wanted, callers)
         self.render = render = self._render(upstream)
         self.port = render.declared_port()
@@ -45,7 +45,7 @@ class CalledPort:
         return self._render(upstream).declared_port()
 
     def _render(self, upstream: Upstream) -> UpstreamRender:
-        return UpstreamRender(upstream, self._facts, self._chain, self._here, [])
+        return UpstreamRender(upstream, self._inputs, self._chain, self._here, [])
 
     def is_destination_of(self, upstream: Upstream) -> bool:
         """Return True if an upstream leads to this service, in its cluster."""

@@ -40,7 +40,7 @@ from mesh.proxyconfig.external_listeners import ExternalListeners
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
 from mesh.proxyconfig.proxy_defaults import with_defaults
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget, followed_services, imported_services
 from mesh.traffic.effective import Entries, is_http_like
@@ -176,9 +176,9 @@ async def explain(
     # A sidecar knows only the instances of the chain's targets: after a redirect, not those of the service itself.
     followed = {name: located.instances[name] for name in (*services, *imported)}
     calls = await calls_to(intentions, (chain,), (name for name in services if are_unmeshed(followed[name])))
-    here = _surroundings(caller, config, calls, located, datacenter, default_allow=default_allow)
+    here = _caller_settings(caller, config, calls, located, datacenter, default_allow=default_allow)
     await located.read_registered(registered_services(for_caller(chain, caller.labels)))
-    called = CalledPort(label, asked.port, caller.instances, UpstreamFacts(chain, followed, located.registered), here)
+    called = CalledPort(label, asked.port, caller.instances, UpstreamInputs(chain, followed, located.registered), here)
     listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
     is_known = bool(imported) or not is_local(label)
     is_known = is_known or any(located.instances[name] for name in (label, *(() if chain.service_ports else services)))
@@ -186,10 +186,12 @@ async def explain(
         _config, chain = await _compile(host.label, applied | new, caller, located, remote.inputs, datacenter)
         calls = await calls_to(intentions, (chain,), (host.name, *host.outside.names))
         await located.read_registered(registered_services(for_caller(chain, caller.labels), is_of_host=True))
-        here = _surroundings(caller, config, calls, located, datacenter, default_allow=default_allow)
-        facts = UpstreamFacts(chain, located.instances, located.registered)
+        here = _caller_settings(caller, config, calls, located, datacenter, default_allow=default_allow)
+        inputs = UpstreamInputs(chain, located.instances, located.registered)
         sources = ("a ServiceEntry", *map(str, config.service(host.label).sources))
-        return replace(_explain_external(asked, caller, host, here, facts, calls), listeners=listeners, said_by=sources)
+        return replace(
+            _explain_external(asked, caller, host, here, inputs, calls), listeners=listeners, said_by=sources
+        )
 
     is_http = is_http_like(called.protocol)
     listener = config_of(called.listener, caller.service, caller.labels.pairs)
@@ -269,9 +271,9 @@ async def _called_label(text: str, caller: Caller, located: Located, applied: En
     return same_name[0] if len(same_name) == 1 and not is_local(same_name[0]) and not is_transparent else named
 
 
-def _surroundings(
+def _caller_settings(
     caller: Caller, config: EffectiveConfig, calls: Calls, located: Located, datacenter: str, *, default_allow: bool
-) -> Surroundings:
+) -> CallerContext:
     """Return the settings of the caller's first sidecar."""
     own = Service(caller.service, caller.service, meta=dict(caller.labels), proxy=Proxy(caller.service))
     mode = locality = ""
@@ -280,10 +282,10 @@ def _surroundings(
         mode = with_defaults(row.service.proxy, config).mesh_gateway_mode if row.service.proxy else ""
     egress = egress_of(own, config, calls.intentions, default_allow=default_allow)
     defaults = config.entries.get(("service-defaults", fold(caller.service)))
-    return Surroundings(datacenter, "", defaults, egress, located.remotes, mode, locality)
+    return CallerContext(datacenter, "", defaults, egress, located.remotes, mode, locality)
 
 
-def _external_host(name: str, called: CalledPort, here: Surroundings) -> ExternalHost | None:
+def _external_host(name: str, called: CalledPort, here: CallerContext) -> ExternalHost | None:
     """Return the port of a ServiceEntry host that a name stands for."""
     assert here.egress is not None
     number, ports = next(iter(called.port.numbers), 0), here.egress.ports(here.egress.upstream_label(name))
@@ -374,13 +376,13 @@ def _explain_external(
     request: ExplainedRequest,
     caller: Caller,
     host: ExternalHost,
-    here: Surroundings,
-    facts: UpstreamFacts,
+    here: CallerContext,
+    inputs: UpstreamInputs,
     calls: Calls,
 ) -> Explanation:
     """Explain a call to a ServiceEntry host, which the caller's own sidecar routes and authorizes."""
     assert here.egress is not None
-    renderer = ExternalListeners(here, {fold(host.label): facts}, [])
+    renderer = ExternalListeners(here, {fold(host.label): inputs}, [])
     rendered = renderer.listener(host, Upstream(host.name), "", host.outside.port)
     listener = config_of(rendered, request.caller, here.egress.labels.pairs)
     sidecar, is_http = ListenerRoutes(listener), listener.protocol == "http"
@@ -414,7 +416,7 @@ def _explain_external(
         admitted,
         responses=choice.responses,
         caller=request.caller,
-        gateway_calls=tuple(_gateway_calls(choice, caller, facts.registered, relayed_name)),
+        gateway_calls=tuple(_gateway_calls(choice, caller, inputs.registered, relayed_name)),
     )
 
 

@@ -21,8 +21,8 @@ from mesh.names import fold
 from mesh.proxy.route_matching import matching_host
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.proxyconfig.endpoints import locality_of
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.listener import ListenerConfig, chain_configs
 from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.traffic.credentials import Credential
@@ -71,14 +71,14 @@ class GatewayView:
         self.rows = rows
         self.intentions: tuple[Intention, ...] = ()  # for the listeners that mesh services call
         self.renderer = GatewayRenderer(datacenter, state.compiler)
-        host = HostFacts(
+        host = HostInputs(
             datacenter,
             rows[0].node.address if rows else LOOPBACK,
             default_allow=True,
             locality=locality_of(rows[0].node.meta) if rows else "",
         )
-        facts = SidecarFacts(host, as_proxy(service, state.config), 0, CaRoots(), "-", "-", (), state.config, {})
-        self.facts = dataclasses.replace(facts, remotes=remotes.clusters, mesh_gateways=remotes.gateway_rows)
+        inputs = SidecarInputs(host, as_proxy(service, state.config), 0, CaRoots(), "-", "-", (), state.config, {})
+        self.facts = dataclasses.replace(inputs, remotes=remotes.clusters, mesh_gateways=remotes.gateway_rows)
         self.render({}, {})
 
     @property
@@ -94,14 +94,14 @@ class GatewayView:
 
     def render(self, instances: _Rows, registered: _Rows) -> None:
         """Render again, with the instances of these backends."""
-        facts = GatewayFacts(
+        inputs = GatewayInputs(
             self.facts,
             lambda name: instances.get(name, ()),
             lambda _reference: _ANY_CREDENTIAL,
             registered=lambda name: registered.get(name, ()),
             intentions=self.intentions,
         )
-        self.rendered = self.renderer.render(facts)
+        self.rendered = self.renderer.render(inputs)
 
 
 class Entry(NamedTuple):

@@ -38,7 +38,7 @@ from mesh.model.workload_identity import declared_identity
 from mesh.names import ServiceRef
 from mesh.proxy.forwarded import ForwardedHeaders, Peer, UnderscoreInName
 from mesh.proxyconfig.gateway import listener_issuers
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget
 from mesh.traffic.external_hosts import shown
@@ -171,9 +171,9 @@ def _request_of(call: GatewayCall) -> ExplainedRequest:
     return ExplainedRequest(call.gateway, "", head.method.decode(), headers=headers, url=url)
 
 
-def _render(chain: Chain, located: Located, here: Surroundings) -> tuple[ChainTarget, UpstreamRender]:
-    facts = UpstreamFacts(chain, located.instances, located.registered)
-    return chain.target, UpstreamRender(Upstream(chain.service), facts, chain, here, [])
+def _render(chain: Chain, located: Located, here: CallerContext) -> tuple[ChainTarget, UpstreamRender]:
+    inputs = UpstreamInputs(chain, located.instances, located.registered)
+    return chain.target, UpstreamRender(Upstream(chain.service), inputs, chain, here, [])
 
 
 async def _enter(

@@ -31,7 +31,7 @@ _FILE_THREADS: Final = trio.CapacityLimiter(4)
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class ResolverContext:
     """The parts of the agent that resolvers use. `token_of` returns the token that registered a proxy.
 
     `authorize_file` raises a MeshError unless a proxy may have the key in a file. None allows every key.
@@ -60,9 +60,9 @@ class Resolver:
     If new contents cannot be obtained, the last good ones stay in use, and `warning` has the cause.
     """
 
-    def __init__(self, use: Use, surroundings: Surroundings, on_change: Callable[[], None]) -> None:
+    def __init__(self, use: Use, surroundings: ResolverContext, on_change: Callable[[], None]) -> None:
         self._use = use
-        self._surroundings = surroundings
+        self._context = surroundings
         self._on_change = on_change
         self._entry: ConfigEntry | None = None
         self._entry_changed = trio.Event()
@@ -71,12 +71,12 @@ class Resolver:
 
     async def run(self) -> None:
         """Follow the reference until cancelled."""
-        ref, backend = self._use.ref, self._surroundings.backend
+        ref, backend = self._use.ref, self._context.backend
         if ref.kind == "files":
             await self._follow_files(ref)
         async with trio.open_nursery() as nursery:
             query = GetConfigEntry(*entry_key(ref))
-            nursery.start_soon(lambda: follow(backend, query, self._receive, rng=self._surroundings.rng))
+            nursery.start_soon(lambda: follow(backend, query, self._receive, rng=self._context.rng))
             await self._entry_changed.wait()
             while True:
                 self._entry_changed = trio.Event()
@@ -109,12 +109,12 @@ class Resolver:
 
     async def _fetch_key(self) -> None:
         """Request the certificate with its key until the servers grant it."""
-        (proxy_id, ref, *_), surroundings = self._use, self._surroundings
-        started, backoff = trio.current_time(), Backoff(KEY_RETRY_S_MIN, KEY_RETRY_S_MAX, surroundings.rng)
+        (proxy_id, ref, *_), context = self._use, self._context
+        started, backoff = trio.current_time(), Backoff(KEY_RETRY_S_MIN, KEY_RETRY_S_MAX, context.rng)
         while True:
-            backend = surroundings.backend.on_behalf(surroundings.token_of(proxy_id))
+            backend = context.backend.on_behalf(context.token_of(proxy_id))
             try:
-                material = material_in(await backend.ask(PrivateKeyCall(ref, surroundings.node, proxy_id)))
+                material = material_in(await backend.ask(PrivateKeyCall(ref, context.node, proxy_id)))
                 key = matching_key_pem(material.certificate, material.key)
             except (ConfigError, NotFound, PermissionDenied, Refused, UnknownToken) as error:
                 if not isinstance(error, NotFound) or trio.current_time() - started >= CATALOG_DELAY_S:
@@ -133,7 +133,7 @@ class Resolver:
             found = Credential(problem=f"{ref} cannot be read: the file system does not respond")
             with trio.move_on_after(FILE_READ_S_MAX):
                 found = await trio.to_thread.run_sync(
-                    files.load, self._surroundings.folders(), abandon_on_cancel=True, limiter=_FILE_THREADS
+                    files.load, self._context.folders(), abandon_on_cancel=True, limiter=_FILE_THREADS
                 )
             if found.problem:
                 self._fail(found.problem)  # certificate and key are often replaced one after the other
@@ -143,7 +143,7 @@ class Resolver:
 
     async def _wait_for_permission(self) -> None:
         """Return once the proxy may have the key in its file. A denial withdraws the key."""
-        authorize = self._surroundings.authorize_file
+        authorize = self._context.authorize_file
         while authorize is not None:
             try:
                 return await authorize(self._use)

@@ -9,7 +9,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from agent.credentials.resolver import Resolver, Surroundings, Use
+from agent.credentials.resolver import Resolver, ResolverContext, Use
 from agent.system.subscribers import Subscribers
 from mesh.ca.key_pairs import revocation_warning, validity_problem, validity_warning
 from mesh.gateways.key_access import FileKeyRule
@@ -31,8 +31,8 @@ class _Proxy:
 class Credentials:
     """The resolved references of each proxy, by proxy ID."""
 
-    def __init__(self, surroundings: Surroundings, unix_time_s: Callable[[], float]) -> None:
-        self._surroundings = surroundings
+    def __init__(self, surroundings: ResolverContext, unix_time_s: Callable[[], float]) -> None:
+        self._context = surroundings
         self._unix_time_s = unix_time_s
         self._proxies: dict[str, _Proxy] = {}
         self._subscribers = Subscribers[[Set[str]]]()
@@ -53,14 +53,14 @@ class Credentials:
         keyed = (Use(proxy_id, ref, with_key=True) for ref in certificates if ref.kind != "mesh")
         uses = {use._replace(rule=rules.get(use.ref, use.rule)) if rules else use for use in keyed}
         uses |= {Use(proxy_id, ref, with_key=False) for ref in authorities if ref.kind != "mesh"}
-        proxy, token = self._proxies.get(proxy_id, _NO_PROXY), self._surroundings.token_of(proxy_id)
+        proxy, token = self._proxies.get(proxy_id, _NO_PROXY), self._context.token_of(proxy_id)
         if uses and (proxy is _NO_PROXY or proxy.token != token):
             proxy = _Proxy(token)  # a registration never receives a key that another token obtained
         if uses == proxy.resolvers.keys():
             return
         on_change = partial(self._notify, proxy_id)
         proxy.resolvers = {
-            use: proxy.resolvers.get(use) or Resolver(use, self._surroundings, on_change) for use in sorted(uses)
+            use: proxy.resolvers.get(use) or Resolver(use, self._context, on_change) for use in sorted(uses)
         }
         self._proxies[proxy_id] = proxy
         self._refresh(proxy_id)

@@ -19,7 +19,7 @@ from agent.dataplane.io.listeners import Listeners
 from agent.dataplane.io.namespaces import Namespace, Namespaces
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.resolver import Names, is_ip
-from agent.dataplane.telemetry.access_log import AccessLogs, surroundings
+from agent.dataplane.telemetry.access_log import AccessLogs, log_context
 from agent.dataplane.telemetry.collection import examples_of, samples_of
 from agent.dataplane.telemetry.metrics import Example, ListenerMetrics, Sample
 from agent.dataplane.telemetry.signals import counted
@@ -83,7 +83,7 @@ class Tables:
         self._gateways = Gateways(reactor, self._listeners, self._acceptors, host_counts)
         self._drained: dict[Acceptor, ServedListener] = {}  # replaced acceptors with open connections
         self._kept: list[ServedListener] = []  # of services that were released while they had open connections
-        self._logs = AccessLogs(reactor.time, surroundings())
+        self._logs = AccessLogs(reactor.time, log_context())
         self._tracing: tuple[str, float, bool, TraceForm] = "", 0.0, True, "w3c"
         self._default_tracing_endpoint = tracing_endpoint
         self._tracer = Tracer(rng)

@@ -5,7 +5,7 @@ from typing import cast
 
 import trio
 
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.registered import health_of
 from agent.sidecars.scopes import lookup_scopes
 from agent.system.turn import Turn
@@ -28,7 +28,7 @@ class Backends:
     `late` are the targets that lack a result. `late_since` is when the wait for them began, or None.
     """
 
-    def __init__(self, key: str, cluster: ClusterFacts) -> None:
+    def __init__(self, key: str, cluster: ClusterInputs) -> None:
         self.late: set[str] = set()
         self.late_since: float | None = None
         self._prefix = f"{key} "
@@ -47,7 +47,7 @@ class Backends:
         """Follow exactly these targets, and the scopes of the `inlined` services."""
         former, self._targets = self._targets, targets
         changed = set() if targets is former else {name for name, one in targets.items() if former.get(name) is not one}
-        # `ClusterFacts` keeps a user's former queries until its new scopes have arrived. Release them then.
+        # `ClusterInputs` keeps a user's former queries until its new scopes have arrived. Release them then.
         arrived = (self.late - self._late_at_start) & targets.keys()
         turn = Turn()
         for name in sorted(changed | arrived):

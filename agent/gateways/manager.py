@@ -14,7 +14,7 @@ from agent.gateways.source import EdgeSource, GatewayHost, Registration, Source
 from agent.gateways.terminating import TerminatingSource
 from agent.sidecars import Problem
 from agent.sidecars.divided import DividedPlane
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.isolation import MODE_CHECK_S
 from agent.sidecars.registrations import Registrations
 from agent.sidecars.rule_index import RuleIndex
@@ -40,13 +40,13 @@ def group_of(service: Service) -> str:
 
 
 class GatewayManager:
-    """The manager of all gateways of this agent. They are keyed by their group. `scoped` is as in `ClusterFacts`."""
+    """The manager of all gateways of this agent. They are keyed by their group. `scoped` is as in `ClusterInputs`."""
 
     def __init__(
         self, host: GatewayHost, backend: Backend, *, scoped: bool, rule_index: RuleIndex | None = None
     ) -> None:
         self._host = host
-        self._cluster = ClusterFacts(
+        self._cluster = ClusterInputs(
             backend,
             host.facts.datacenter,
             host.rng,

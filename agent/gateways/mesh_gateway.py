@@ -6,7 +6,7 @@ from typing import cast
 from agent.gateways.backends import scope_queries
 from agent.gateways.source import GatewayHost, GatewaySource, Registration, Waiting, Wanted
 from agent.net.addresses import split_address
-from agent.sidecars.facts import ClusterFacts, health_of
+from agent.sidecars.facts import ClusterInputs, health_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.system.turn import Turn
 from mesh.model.catalog import VirtualIp
@@ -17,8 +17,8 @@ from mesh.model.remotes import GatewayAddress, instance_key
 from mesh.model.scopes import service_scope
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxyconfig.facts import SidecarFacts
-from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayFacts, MeshGatewayRenderer
+from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayInputs, MeshGatewayRenderer
 
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
 _NODES = ListNodes()
@@ -30,7 +30,7 @@ _UNAUTHORIZED = (
 class MeshGatewaySource(GatewaySource):
     """The source of one mesh gateway. Each service is one of its users in `cluster`."""
 
-    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterInputs) -> None:
         super().__init__(key, host, cluster)
         self._renderer = MeshGatewayRenderer()
         self._listed: tuple[VirtualIp, ...] = ()
@@ -56,12 +56,12 @@ class MeshGatewaySource(GatewaySource):
         services = self._loaded = {name: cluster.instances(name) for name in loaded}
         if len(services) < len(self._users) and (needs_all or not served):
             return Waiting()  # the gateway must not become healthy while it would reject valid names
-        own = SidecarFacts(
+        own = SidecarInputs(
             host.facts, service, 0, host.leaves.roots, leaf.certificate_pem, leaf.private_key_pem, (),
             cluster.chains.config, {}, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
         )  # fmt: skip
         remotes, listening = cluster.value(REMOTE_CLUSTERS, ()), (one for one in host.servers.all() if one.peering_port)
-        facts = MeshGatewayFacts(
+        inputs = MeshGatewayInputs(
             own,
             services,
             remotes,
@@ -73,7 +73,7 @@ class MeshGatewaySource(GatewaySource):
         warnings = [
             _UNAUTHORIZED for row in own.mesh_gateways if instance_key(row) == key and not is_authorized(row.service)
         ]
-        proxy = self._renderer.render(facts, served.get(service.service_id), warnings)
+        proxy = self._renderer.render(inputs, served.get(service.service_id), warnings)
         return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings))
 
     def close(self) -> None:

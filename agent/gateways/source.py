@@ -20,7 +20,7 @@ from agent.jwks.key_sets import KeySets
 from agent.services.local_state import LocalState
 from agent.sidecars.certificates import SidecarCertificates
 from agent.sidecars.external_proxies import ExternalProxies
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.registered import MESH_SERVICES, calls_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
@@ -43,8 +43,8 @@ from mesh.model.query import ListIntentions, ListServiceHealth, ReadQuery
 from mesh.model.scopes import GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayNeeds, GatewayRenderer, as_proxy
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayNeeds, GatewayRenderer, as_proxy
 from mesh.proxyconfig.gateway_ready import with_ready_listener
 from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.proxyconfig.gateway_waiting import without_waiting
@@ -75,7 +75,7 @@ class GatewayHost:
     key_sets: KeySets
     credentials: Credentials
     intention_default: IntentionDefault
-    facts: HostFacts
+    facts: HostInputs
     tracing: Tracing
     rng: random.Random
     acls_enforced: Callable[[], bool]
@@ -138,7 +138,7 @@ class GatewaySource(Source):
     The source's users in `cluster` begin with `key`.
     """
 
-    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterInputs) -> None:
         self._key = key
         self._host = host
         self._cluster = cluster
@@ -172,10 +172,10 @@ class GatewaySource(Source):
         reason = f"the gateway has no certificate: {denial}" if denial else ""
         return Waiting(reason, trio.current_time() + DENIAL_CHECK_S)
 
-    def _own_facts(self, service: Service, leaf: Leaf, config: EffectiveConfig) -> SidecarFacts:
+    def _own_inputs(self, service: Service, leaf: Leaf, config: EffectiveConfig) -> SidecarInputs:
         """Return the inputs for rendering a gateway that authorizes its clients."""
         host = self._host
-        return SidecarFacts(
+        return SidecarInputs(
             replace(host.facts, default_allow=host.intention_default.policy == "allow"), service, 0, host.leaves.roots,
             leaf.certificate_pem, leaf.private_key_pem, (), config, {}, keys=host.key_sets.keys,
             remotes=self._cluster.value(REMOTE_CLUSTERS, ()),
@@ -190,7 +190,7 @@ class GatewaySource(Source):
 class EdgeSource(GatewaySource):
     """The source of an API gateway or an ingress gateway."""
 
-    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts, compiler: GatewayCompiler) -> None:
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterInputs, compiler: GatewayCompiler) -> None:
         super().__init__(key, host, cluster)
         self._renderer = GatewayRenderer(host.facts.datacenter, compiler)
         self._compiler = compiler
@@ -241,10 +241,10 @@ class EdgeSource(GatewaySource):
             return late
         credentials = self._host.credentials.of(service.service_id)
         own = with_fields(
-            self._own_facts(service, leaf, config), calls=cluster.value(calls_of(service.service), ()),
+            self._own_inputs(service, leaf, config), calls=cluster.value(calls_of(service.service), ()),
             credentials=credentials, remotes=remotes, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
         )  # fmt: skip
-        facts = GatewayFacts(
+        inputs = GatewayInputs(
             own,
             cluster.instances,
             lambda reference: credentials.get(reference) or Credential(problem=f"{reference} is still loading"),
@@ -255,7 +255,7 @@ class EdgeSource(GatewaySource):
             intentions=cluster.value(ListIntentions(), ()) if needs.has_mesh_callers else (),
         )
         former = served.get(service.service_id)
-        result = await _computed(config, partial(self._renderer.render, facts, former))
+        result = await _computed(config, partial(self._renderer.render, inputs, former))
         self._follow_keys(result.key_sources)
         proxy = without_waiting(result.config, former, self._backends.late)
         if not is_run_by_nomad(service):  # its registered address is the host's; its bootstrap has /ready

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.ca.declarations import Declaration, LeafKey
 from agent.gateways.backends import scope_queries
 from agent.gateways.source import DENIAL_CHECK_S, GatewayHost, GatewaySource, Registration, Waiting, Wanted
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
@@ -19,12 +19,12 @@ from mesh.model.query import GetCatalogSummary, ListServiceHealth, ReadQuery
 from mesh.model.scopes import ANY_LABEL, GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.terminating import (
     Link,
-    LinkFacts,
+    LinkInputs,
     RenderedLink,
     as_sidecar,
     has_uniform_labels,
@@ -48,7 +48,7 @@ class _Rendered(NamedTuple):
 class TerminatingSource(GatewaySource):
     """The source of one terminating gateway."""
 
-    def __init__(self, key: str, host: GatewayHost, cluster: ClusterFacts) -> None:
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterInputs) -> None:
         super().__init__(key, host, cluster)
         self._proxy_id = ""
         self._links: dict[str, Link] = {}  # by user
@@ -70,7 +70,7 @@ class TerminatingSource(GatewaySource):
         links = links_of(service.service, config, () if summary is None else summary.value.services)
         warnings = [f"only the first {LINKS_MAX} linked services are served"] if len(links) > LINKS_MAX else []
         self._follow_links(service.service_id, links[:LINKS_MAX])
-        own = self._own_facts(service, leaf, config)
+        own = self._own_inputs(service, leaf, config)
         waiting = self._cluster.waiting()
         results = [self._render_link(user, own, is_known=user not in waiting) for user in self._links]
         if needs_all and None in results:
@@ -118,7 +118,7 @@ class TerminatingSource(GatewaySource):
             authorities=(link.ca for link in links if link.ca is not None),
         )
 
-    def _render_link(self, user: str, own: SidecarFacts, *, is_known: bool) -> RenderedLink | None:
+    def _render_link(self, user: str, own: SidecarInputs, *, is_known: bool) -> RenderedLink | None:
         """Return a service's chains, the previous ones while its rules are loading, or None if there are none yet."""
         link, former, certificates = self._links[user], self._rendered.get(user), self._certificates
         if not certificates.is_own(user) and (denial := certificates.refusal(user)) is not None:
@@ -134,16 +134,16 @@ class TerminatingSource(GatewaySource):
         shared = own.config, own.service, own.host, own.roots, own.remotes
         inputs = (link, leaf, instances, intentions, loaded, keys, *shared)
         if former is None or former.inputs != inputs:
-            facts = with_fields(
+            gateway_inputs = with_fields(
                 own,
                 certificate_chain_pem=leaf.certificate_pem,
                 private_key_pem=leaf.private_key_pem,
                 intentions=intentions,
             )
             result = render_link(
-                LinkFacts(
+                LinkInputs(
                     link,
-                    facts,
+                    gateway_inputs,
                     instances,
                     lambda one: loaded.get(one) or Credential(problem=f"{one} is loading"),
                     (fold(self._host.state.node_name), fold(own.service.service_id)),

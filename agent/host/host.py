@@ -15,7 +15,7 @@ import trio
 from agent.ca.leaves import LeafManager
 from agent.checks.runner import CheckRunner
 from agent.config import AgentConfig
-from agent.credentials.resolver import Surroundings
+from agent.credentials.resolver import ResolverContext
 from agent.credentials.store import Credentials
 from agent.definitions import configured_checks, configured_services
 from agent.gateways import GatewayHost, GatewayManager
@@ -29,7 +29,7 @@ from agent.netns.client import BrokerClient
 from agent.services.local_state import LocalState, Source
 from agent.services.owners import ProxyOwners
 from agent.services.synchronizer import Synchronizer
-from agent.sidecars import HostFacts, Problem, SidecarManager
+from agent.sidecars import HostInputs, Problem, SidecarManager
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.isolation import Isolation
@@ -94,9 +94,9 @@ def _agent_ports(config: AgentConfig) -> list[int]:
     return [port for port in (*of_all, *of_servers) if port > 0]
 
 
-def _facts(config: AgentConfig) -> HostFacts:
+def _host_inputs(config: AgentConfig) -> HostInputs:
     """Return the settings of this host that affect its sidecars, such as datacenter, bind address and locality."""
-    return HostFacts(
+    return HostInputs(
         datacenter=config.datacenter,
         bind_address=config.public_address,  # not one specific address: a sidecar's check connects over loopback
         default_allow=config.own_intention_policy == "allow",
@@ -231,7 +231,7 @@ class Host:
             backend=backend,
             supervisor=plane,
             runtime=self._runtime,
-            host=_facts(self._config),
+            host=_host_inputs(self._config),
             tracing=self._tracing,
             key_sets=self._key_sets,
             expose_checks=self.checks.expose,
@@ -258,7 +258,7 @@ class Host:
             credentials=self.credentials,
             tokens=self.gateway_tokens,
             intention_default=self.intention_default,
-            facts=_facts(self._config),
+            facts=_host_inputs(self._config),
             tracing=self._tracing,
             rng=self._runtime.random_source("gateways"),
             acls_enforced=acls_enforced,
@@ -295,8 +295,8 @@ class Host:
         rng, node = self._runtime.random_source("credentials"), self._config.node_name
         self._certificate_dirs = self._config.certificate_dirs
         authorize = partial(authorize_file, self.state, requests, self.owners.is_external)
-        surroundings = Surroundings(backend, node, self.state.token_of, lambda: self._certificate_dirs, rng, authorize)
-        return Credentials(surroundings, time.unix_time_s)
+        context = ResolverContext(backend, node, self.state.token_of, lambda: self._certificate_dirs, rng, authorize)
+        return Credentials(context, time.unix_time_s)
 
     async def load(self) -> None:
         """Restore the stored registrations, then add those from configuration files.

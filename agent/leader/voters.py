@@ -20,7 +20,7 @@ from agent.rpc.calls import (
 )
 from agent.state.backends.formats import ClusterFormats
 from agent.system.runtime import Runtime
-from mesh.autopilot import Autopilot, Health, ServerFacts, failure_tolerance, may_demote, may_lose_one, may_vote
+from mesh.autopilot import Autopilot, Health, ServerInputs, failure_tolerance, may_demote, may_lose_one, may_vote
 from mesh.errors import Code, MeshError, NotLeader, OutcomeUnknown, Refused, Unreachable
 from mesh.model.autopilot import AutopilotConfig
 from mesh.model.command import COMMAND_CODEC, FormatsBegin
@@ -144,7 +144,7 @@ class VoterReconciler:
         await self._raft.add_learner(server.node_id, address)
 
     async def _promote(self) -> None:
-        facts, health = self._observe()
+        inputs, health = self._observe()
         settings = self._settings()
         # Promote the replacement of a dead voter immediately, because until then one more failure could lose quorum.
         at_once = replace(settings, server_stabilization_time_s=0.0)
@@ -152,7 +152,7 @@ class VoterReconciler:
         # A voter that still withholds its vote raises the quorum without contributing to it. Together with a dead
         # voter, that could prevent any election.
         ready = {node_id for node_id, peer in self._raft.status.peers.items() if peer.is_counted and not peer.is_voter}
-        for server in facts:
+        for server in inputs:
             rules = at_once if server.node_id in rebuilt else settings
             is_candidate = server.node_id in ready and not self._is_replica(server.node_id)
             if is_candidate and may_vote(health[server.node_id], rules, trio.current_time()):
@@ -164,8 +164,8 @@ class VoterReconciler:
         replicas = [one for one in self._raft.status.voters if self._is_replica(one) and self._is_alive(one)]
         self._awaiting_demotion.intersection_update(replicas)
         for node_id in sorted(replicas, key=lambda one: one == self._own_id):
-            facts, health = self._observe()
-            if may_demote(node_id, facts, health, self._settings().min_quorum):
+            inputs, health = self._observe()
+            if may_demote(node_id, inputs, health, self._settings().min_quorum):
                 _LOG.info("server %s is now a read replica: demoting it to non-voter", self._name(node_id))
                 await self._raft.demote(node_id)
             elif node_id not in self._awaiting_demotion:
@@ -262,28 +262,28 @@ class VoterReconciler:
 
     # -- health
 
-    def _observe(self) -> tuple[list[ServerFacts], dict[str, Health]]:
+    def _observe(self) -> tuple[list[ServerInputs], dict[str, Health]]:
         status = self._raft.status
-        own = ServerFacts(
+        own = ServerInputs(
             self._own_id,
             is_voter=self._own_id in status.voters,
             is_alive=True,
             last_term=status.last_log_term,
             last_index=status.last_log_index,
         )
-        facts = [own] if own.is_voter or self._own_id in status.learners else []
+        inputs = [own] if own.is_voter or self._own_id in status.learners else []
         for node_id in sorted({*status.voters, *status.learners} - {self._own_id}):
             is_voter, is_alive, peer = node_id in status.voters, self._is_alive(node_id), status.peers.get(node_id)
             if peer is None:
-                facts.append(ServerFacts(node_id, is_voter, is_alive))
+                inputs.append(ServerInputs(node_id, is_voter, is_alive))
             else:
                 last = (peer.last_contact_s, peer.match_term, peer.match_index)
-                facts.append(ServerFacts(node_id, is_voter, is_alive, *last))
+                inputs.append(ServerInputs(node_id, is_voter, is_alive, *last))
         config = self._settings()
         # The leader hears from a follower once per heartbeat, which a large raft_multiplier puts above the threshold.
         threshold_s = max(config.last_contact_threshold_s, 2 * self._heartbeat_interval_s)
         config = replace(config, last_contact_threshold_s=threshold_s)
-        return facts, self._autopilot.observe(facts, own, config, trio.current_time())
+        return inputs, self._autopilot.observe(inputs, own, config, trio.current_time())
 
     def all_healthy(self) -> bool:
         """Return True if all servers are healthy, for the `consul.autopilot.healthy` gauge.
@@ -296,10 +296,10 @@ class VoterReconciler:
     def report(self) -> ServersReport:
         """Return the status of every Raft server. Health and replication progress are known only on the leader."""
         status = self._raft.status
-        facts, health = self._observe()
+        inputs, health = self._observe()
         wall_s = self._runtime.unix_time_s() - trio.current_time()
         rows: list[ServerReport] = []
-        for server in facts:
+        for server in inputs:
             member = self._servers.get(server.node_id)
             if member is None:
                 gossip_status = "none"
@@ -323,7 +323,7 @@ class VoterReconciler:
                     is_replica=self._is_replica(server.node_id),
                 )
             )
-        return ServersReport(status.configuration_index, tuple(rows), failure_tolerance(facts, health))
+        return ServersReport(status.configuration_index, tuple(rows), failure_tolerance(inputs, health))
 
     def statistics(self) -> dict[str, str]:
         """Return this server's Raft statistics, with Consul's keys."""

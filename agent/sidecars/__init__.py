@@ -13,6 +13,6 @@ discovery chain, and `connection_policies` authorizes connections that no Mesh s
 
 from agent.sidecars.manager import Problem, SidecarManager
 from agent.sidecars.tracing import Tracing
-from mesh.proxyconfig.facts import HostFacts
+from mesh.proxyconfig.facts import HostInputs
 
-__all__ = ["HostFacts", "Problem", "SidecarManager", "Tracing"]
+__all__ = ["HostInputs", "Problem", "SidecarManager", "Tracing"]

@@ -25,10 +25,10 @@ from mesh.model.intention import Intention
 from mesh.model.query import ListConfigEntries, ListIntentions, ListOverriddenEntries, ListVirtualIps, ReadOptions
 from mesh.names import fold
 from mesh.proxyconfig.access_logs import log_format_problem
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.proxyconfig.validation import check_inbound, check_outbound
 from mesh.proxyconfig.virtual import homes_in
 from mesh.resources.names import Homes
@@ -96,14 +96,14 @@ def _check_resources_served(name: str, config: EffectiveConfig, datacenter: str)
 
 def _check_policies_served(rule: Translation, datacenter: str) -> None:
     """Raise ConfigError if workers would reject a DestinationRule's policy for any subset or port, used or not."""
-    here = Surroundings(datacenter, "example", None)
+    here = CallerContext(datacenter, "example", None)
     for service, by_subset in rule.policies.items():
         for subset, general in by_subset.items():
             target = ChainTarget(f"{subset}.{service.name}".lstrip("."), (Instances(service.name),))
             by_port = general.by_port if isinstance(general, PortLevelPolicy) else {}
             for port, policy in ((0, general), *by_port.items()):
                 alone = Chain(service.name, "http", target, policies={fold(target.name): policy})
-                upstream = UpstreamRender(Upstream(service.name), UpstreamFacts(alone), alone, here, [])
+                upstream = UpstreamRender(Upstream(service.name), UpstreamInputs(alone), alone, here, [])
                 try:
                     check_outbound(upstream.listener(LOOPBACK, 1))
                 except ConfigError as error:
@@ -122,8 +122,8 @@ def _check_served(
     )
     sidecar = Service("sidecar", "sidecar", port=1, proxy=with_defaults(proxy, own))
     config = render(
-        SidecarFacts(
-            host=HostFacts(datacenter, LOOPBACK, default_allow=False),
+        SidecarInputs(
+            host=HostInputs(datacenter, LOOPBACK, default_allow=False),
             service=sidecar,
             application_port=1,
             roots=CaRoots(),
@@ -131,7 +131,7 @@ def _check_served(
             private_key_pem="",
             intentions=(),
             config=own,
-            upstreams={name: UpstreamFacts(compile_chain(name, known, datacenter=datacenter)) for name in called},
+            upstreams={name: UpstreamInputs(compile_chain(name, known, datacenter=datacenter)) for name in called},
         )
     ).config
     if config.inbound is not None:

@@ -86,7 +86,7 @@ def _nothing() -> None:
     pass
 
 
-class ClusterFacts:
+class ClusterInputs:
     """The latest result of each query, and the chains compiled from them. Results are kept during server outages."""
 
     def __init__(

@@ -28,7 +28,7 @@ from agent.sidecars.delivery import Delivery
 from agent.sidecars.departures import Departures
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, registered_sidecar
 from agent.sidecars.registrations import LocalServices, Registrations
@@ -49,7 +49,7 @@ from mesh.model.query import ListServiceHealth, ListVirtualIps, MatchIntentions,
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
-from mesh.proxyconfig.facts import HostFacts
+from mesh.proxyconfig.facts import HostInputs
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
 from mesh.signals.report import Silent
@@ -81,7 +81,7 @@ class SidecarManager:
         backend: Backend,
         supervisor: DataPlane,
         runtime: Runtime,
-        host: HostFacts,
+        host: HostInputs,
         tracing: Tracing,
         key_sets: KeySets | None = None,
         expose_checks: ExposeChecks = lambda _services: {},
@@ -112,7 +112,7 @@ class SidecarManager:
         self._usage = usage
         self._external = external
         self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
-        self._cluster = ClusterFacts(
+        self._cluster = ClusterInputs(
             backend,
             host.datacenter,
             rng,

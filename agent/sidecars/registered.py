@@ -7,7 +7,7 @@ from typing import cast
 
 from agent.sidecars.chains import Chains, Outdated
 from agent.sidecars.facts import MESH_SERVICES as MESH_SERVICES
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.facts import health_of as health_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, NEAREST_DATACENTERS, PEER_SERVICES, REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
@@ -18,7 +18,7 @@ from mesh.model.intention import WILDCARD
 from mesh.model.query import ListScopedEntries, ListServiceHealth, MatchIntentions, ReadQuery, ResolvePreparedQuery
 from mesh.names import fold
 from mesh.proxyconfig.external import egress_of
-from mesh.proxyconfig.facts import ExposedCheck, HostFacts
+from mesh.proxyconfig.facts import ExposedCheck, HostInputs
 from mesh.proxyconfig.off_mesh import for_caller, registered_services
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.virtual import SERVICES_MAX, has_placeholders, home_in, preload_limit, virtual_services
@@ -149,8 +149,8 @@ def calls_of(service: str) -> MatchIntentions:
 def registered_sidecar(
     proxy_id: str,
     services: Mapping[str, Service],
-    cluster: ClusterFacts,
-    host: HostFacts,
+    cluster: ClusterInputs,
+    host: HostInputs,
     used: Collection[str] | None = None,
 ) -> Sidecar | None:
     """Return the local sidecar with this ID, with the defaults from config entries, or None if there is none.
@@ -194,7 +194,7 @@ def registered_sidecar(
     return replace(sidecar, calls_unmeshed=any(are_unmeshed(cluster.instances(one)) for one in targets))
 
 
-def _external(service: Service, proxy: Proxy, cluster: ClusterFacts) -> tuple[str, ...]:
+def _external(service: Service, proxy: Proxy, cluster: ClusterInputs) -> tuple[str, ...]:
     config = cluster.chains.config
     if not config.policies.outside:
         return ()
@@ -216,7 +216,7 @@ def exposed_checks(
     return {exposing[service]: checks for service, checks in expose_checks(exposing.keys() - {""}).items()}
 
 
-def _virtual(service: Service, proxy: Proxy, cluster: ClusterFacts, *, default_allow: bool) -> tuple[VirtualIp, ...]:
+def _virtual(service: Service, proxy: Proxy, cluster: ClusterInputs, *, default_allow: bool) -> tuple[VirtualIp, ...]:
     if proxy.mode != "transparent":
         return ()
     source = proxy.destination_service_name

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.ca.leaves import Leaf
 from agent.credentials.store import Credentials
 from agent.jwks.key_sets import KeySets
-from agent.sidecars.facts import MESH_SERVICES, ClusterFacts
+from agent.sidecars.facts import MESH_SERVICES, ClusterInputs
 from agent.sidecars.registered import Sidecar, calls_of, health_of, intentions_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from mesh.ca.leaf import stated_in
@@ -22,11 +22,11 @@ from mesh.model.ca import CaRoots
 from mesh.model.query import ListImportedHealth, ListServiceHealth
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.off_mesh import tls_settings
 from mesh.proxyconfig.origination import Origination
 from mesh.proxyconfig.render import render, with_rules
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.proxyconfig.validation import check, with_servable_upstreams
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.resources.names import DEFAULT_NAMESPACE
@@ -70,8 +70,8 @@ class CachedRenderer:
 
     def __init__(
         self,
-        cluster: ClusterFacts,
-        host: HostFacts,
+        cluster: ClusterInputs,
+        host: HostInputs,
         key_sets: KeySets,
         credentials: Credentials | None = None,
         acls_enforced: Callable[[], bool] = bool,
@@ -135,7 +135,7 @@ class CachedRenderer:
         # Identical inputs give the same configuration. Most changes do not affect most sidecars.
         if len(former.sources) == len(sources) and all(map(operator.is_, former.sources, sources)):
             return former.config
-        result = render(self._facts(sidecar, leaf, roots, credentials), accepted, former.virtual)
+        result = render(self._sidecar_inputs(sidecar, leaf, roots, credentials), accepted, former.virtual)
         problems = ((shown(name), chains.problem(name, sidecar.namespace)) for name in sidecar.chained)
         unclear = (
             f"upstream {name} keeps its previous configuration: {problem}" for name, problem in problems if problem
@@ -200,12 +200,12 @@ class CachedRenderer:
         for name in sidecar.chained:
             yield chains.of(name, sidecar.namespace)
 
-    def _facts(
+    def _sidecar_inputs(
         self, sidecar: Sidecar, leaf: Leaf, roots: CaRoots, credentials: Mapping[CredentialRef, Credential]
-    ) -> SidecarFacts:
+    ) -> SidecarInputs:
         cluster, namespace = self._cluster, sidecar.namespace
         needs_proof = namespace != DEFAULT_NAMESPACE and self._acls_enforced()
-        return SidecarFacts(
+        return SidecarInputs(
             host=self.host,
             service=sidecar.service,
             application_port=sidecar.application_port,
@@ -215,7 +215,7 @@ class CachedRenderer:
             intentions=cluster.value(intentions_of(sidecar.proxy.destination_service_name), ()),
             config=cluster.chains.config,
             upstreams={
-                name: UpstreamFacts(
+                name: UpstreamInputs(
                     cluster.chains.of(name, sidecar.namespace),
                     {
                         service: cluster.value(health_of(service), ())

@@ -10,7 +10,7 @@ from mesh.traffic.effective import Entries
 _ENTRIES_POSITION = 7
 
 
-class SidecarFacts(facts.SidecarFacts):
+class SidecarFacts(facts.SidecarInputs):
     def __init__(self, *args: object, **named: object) -> None:
         fields: dict[str, Any] = named
         if "entries" in fields:

@@ -359,6 +359,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "description_shape": "agent.api.local.endpoint_shapes:description_json",
         "report_shape": "agent.api.local.endpoint_shapes:report_json",
     },
+    "agent.api.local.host_facts": {
+        "FactT": "agent.api.local.host_facts:SectionT",
+        "host_facts": "agent.api.local.host_facts:host_info",
+    },
     "agent.api.local.proxy": {"END_TIMEOUT_S": "agent.api.observability.tap:END_TIMEOUT_S"},
     "agent.api.local.services": {"agent_service_shape": "agent.api.local.services:agent_service_json"},
     "agent.api.middleware.early_denial": {"GATES": "agent.api.released:GATES"},
@@ -415,6 +419,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.config.keys": {"FLAGS": "agent.config.flags:FLAGS", "Flag": "agent.config.flags:Flag"},
     "agent.config.unsupported": {"refusal": "agent.config.unsupported:unsupported_message"},
+    "agent.credentials.resolver": {"Surroundings": "agent.credentials.resolver:ResolverContext"},
     "agent.dataplane.downstream.authorizer": {
         "Gate": "agent.dataplane.downstream.authorizer:Authorizer",
         "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REJECTIONS_LOGGED_MAX",
@@ -457,6 +462,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Service": "agent.dataplane.downstream.builder:Acceptor",
     },
     "agent.dataplane.tcp_service": {},
+    "agent.dataplane.telemetry.access_log": {"surroundings": "agent.dataplane.telemetry.access_log:log_context"},
     "agent.dataplane.telemetry.taps": {"Telling": "mesh.compat.taps:Telling", "tell": "mesh.compat.taps:tell"},
     "agent.dataplane.upstream.abandoned_responses": {
         "Unclaimed": "agent.dataplane.upstream.abandoned_responses:AbandonedResponses"
@@ -541,15 +547,19 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "REFUSED_S": "agent.services.synchronizer:DENIED_RETRY_S",
         "RowT": "mesh.state.snapshot:RowT",
     },
+    "agent.sidecars": {"HostFacts": "mesh.proxyconfig.facts:HostInputs"},
     "agent.sidecars.chains": {
         "EntryKey": "mesh.traffic.effective:EntryKey",
         "RecordedEntries": "mesh.effective.recording:RecordedMapping",
     },
-    "agent.sidecars.facts": {"ASKED_AT_ONCE": "agent.sidecars.facts:CONCURRENT_QUERIES_MAX"},
+    "agent.sidecars.facts": {
+        "ASKED_AT_ONCE": "agent.sidecars.facts:CONCURRENT_QUERIES_MAX",
+        "ClusterFacts": "agent.sidecars.facts:ClusterInputs",
+    },
     "agent.sidecars.render": {
         "EXPOSED_ENDPOINT": "mesh.proxyconfig.exposed:EXPOSED_ENDPOINT",
         "HEAD_KIB_MAX": "mesh.proxyconfig.connection_settings:HEAD_KIB_MAX",
-        "HostFacts": "mesh.proxyconfig.facts:HostFacts",
+        "HostFacts": "mesh.proxyconfig.facts:HostInputs",
         "LOOPBACK_V6": "mesh.proxyconfig.outbound:LOOPBACK_V6",
         "Rendered": "mesh.proxyconfig.render:Rendered",
         "SidecarFacts": "mesh.compat.sidecar_facts:SidecarFacts",
@@ -586,6 +596,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.acl.commands": {"refused_operations": "mesh.acl.commands:denied_operations"},
     "mesh.acl.rights": {"ALL_RIGHTS": "mesh.acl.rights:ALLOW_ALL", "Rights": "mesh.acl.rights:AclAuthorizer"},
     "mesh.authz.dry_run": {"JudgedEdge": "mesh.authz.dry_run:EvaluatedEdge", "judge": "mesh.authz.dry_run:evaluate"},
+    "mesh.autopilot": {"ServerFacts": "mesh.autopilot:ServerInputs"},
     "mesh.compat.json_fields": {
         "INTEGER_MAX": "mesh.traffic.fields:INTEGER_MAX",
         "camel_cased": "mesh.effective.upstream:camel_cased",
@@ -643,6 +654,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.model.wan_addresses": {"AnswerT": "mesh.model.wan_addresses:ResultT"},
     "mesh.prepared_queries": {"Asker": "mesh.prepared_queries:QueryOrigin"},
     "mesh.proxy.access_log.connection": {"refused_input": "mesh.proxy.access_log.connection:rejected_input_entry"},
+    "mesh.proxy.access_log.record": {"Surroundings": "mesh.proxy.access_log.record:LogContext"},
     "mesh.proxy.grpc_call": {
         "awaited_s": "mesh.proxy.http_exchange:awaited_s",
         "plan_of_call": "mesh.proxy.http_exchange:plan_of_call",
@@ -684,8 +696,17 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "with_servable_upstreams": "mesh.proxyconfig.validation:with_servable_upstreams",
     },
     "mesh.proxy.tap": {"TapAsked": "mesh.proxy.tap:TapRequest"},
-    "mesh.proxyconfig.facts": {"ExposedChecks": "agent.checks.exposed:ExposedChecks"},
+    "mesh.proxyconfig.facts": {
+        "ExposedChecks": "agent.checks.exposed:ExposedChecks",
+        "HostFacts": "mesh.proxyconfig.facts:HostInputs",
+        "SidecarFacts": "mesh.proxyconfig.facts:SidecarInputs",
+    },
+    "mesh.proxyconfig.gateway": {"GatewayFacts": "mesh.proxyconfig.gateway:GatewayInputs"},
+    "mesh.proxyconfig.mesh_gateway": {"MeshGatewayFacts": "mesh.proxyconfig.mesh_gateway:MeshGatewayInputs"},
+    "mesh.proxyconfig.terminating": {"LinkFacts": "mesh.proxyconfig.terminating:LinkInputs"},
     "mesh.proxyconfig.upstreams": {
+        "Surroundings": "mesh.proxyconfig.upstreams:CallerContext",
+        "UpstreamFacts": "mesh.proxyconfig.upstreams:UpstreamInputs",
         "endpoint_id": "mesh.proxyconfig.endpoints:endpoint_id",
         "locality_of": "mesh.proxyconfig.endpoints:locality_of",
     },

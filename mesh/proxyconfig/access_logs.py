@@ -4,18 +4,18 @@ from functools import lru_cache
 
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.formats import compile_log
-from mesh.proxy.access_log.record import Surroundings as LogSurroundings
+from mesh.proxy.access_log.record import LogContext as LogSurroundings
 from mesh.proxy.sidecar_config import (
     AccessLogConfig,
     LoggedSide,
     SidecarConfig,
 )
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.traffic.sources import Sourced
 
 
 def sidecar_access_log(
-    facts: SidecarFacts, former: SidecarConfig | None, warnings: list[str]
+    facts: SidecarInputs, former: SidecarConfig | None, warnings: list[str]
 ) -> tuple[AccessLogConfig, tuple[LoggedSide, ...]]:
     """Return the sidecar's access log and the directions that it records."""
     previous = former.access_log if former else AccessLogConfig()

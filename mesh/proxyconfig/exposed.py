@@ -10,14 +10,14 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
 )
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.inbound import public_address
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 
 EXPOSED_ENDPOINT = "local"  # the ID of the application in the target of an exposed path or check
 
 
-def exposed_listeners(facts: SidecarFacts, proxy: Proxy, warnings: list[str]) -> Iterator[OutboundListener]:
+def exposed_listeners(facts: SidecarInputs, proxy: Proxy, warnings: list[str]) -> Iterator[OutboundListener]:
     """Yield a plaintext listener for each exposed path and check. Its upstream is the local application."""
     bind_address = public_address(facts, proxy)
     local_address = ip_address(proxy.local_service_address or LOOPBACK)

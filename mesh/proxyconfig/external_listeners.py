@@ -14,7 +14,7 @@ from mesh.names import fold
 from mesh.proxy.sidecar_config import ExternalMatch, LimitsConfig, OutboundListener, TargetConfig
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import CONNECTIONS_MAX, DENIED_STATUS, KEEPALIVE_S
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.istio.egress import dialed_hosts
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import forward_all, is_http_like
@@ -38,8 +38,8 @@ _LOCAL_NAMES = ("localhost", "127.0.0.1", "[::1]")
 class RenderedHosts:
     """The listeners of the previous rendering, by address and port, each with its chain and its warnings."""
 
-    here: Surroundings | None = None
-    listeners: dict[tuple[str, int], tuple[UpstreamFacts | None, OutboundListener, list[str]]] = field(
+    here: CallerContext | None = None
+    listeners: dict[tuple[str, int], tuple[UpstreamInputs | None, OutboundListener, list[str]]] = field(
         default_factory=dict
     )
 
@@ -47,7 +47,7 @@ class RenderedHosts:
 class ExternalListeners:
     """The renderer of one sidecar's listeners for external hosts. `upstreams` has their chains, by label."""
 
-    def __init__(self, here: Surroundings, upstreams: Mapping[str, UpstreamFacts], warnings: list[str]) -> None:
+    def __init__(self, here: CallerContext, upstreams: Mapping[str, UpstreamInputs], warnings: list[str]) -> None:
         assert here.egress is not None, "a sidecar always has it"
         self._egress: Egress = here.egress
         self._here = here
@@ -56,7 +56,7 @@ class ExternalListeners:
 
     def upstream(self, listener: OutboundListener, upstream: Upstream) -> OutboundListener:
         """Point an upstream's listener at the ServiceEntry of its name, unless a service has that name."""
-        known = self._upstreams.get(upstream.destination_name, UpstreamFacts(None))
+        known = self._upstreams.get(upstream.destination_name, UpstreamInputs(None))
         is_served = any(target.endpoints and not target.plain for target in (listener.target, *listener.targets))
         if upstream.destination_port or (is_served and any(known.instances.values())):
             return listener  # `service_port` chooses an entry's port, never a name
@@ -130,7 +130,7 @@ class ExternalListeners:
         known = self._upstreams.get(label)
         chain = known.chain if known is not None else None
         alone = chain or Chain(label, "tcp", ChainTarget(label, (Instances(label),)))
-        render = UpstreamRender(upstream, known or UpstreamFacts(None), alone, self._here, self._warnings)
+        render = UpstreamRender(upstream, known or UpstreamInputs(None), alone, self._here, self._warnings)
         listener = render.external_listener(host, address, port)
         if known is not None and chain is None:  # its rules are invalid, and may have asked for TLS
             listener = replace(listener, target=replace(listener.target, endpoints=(), dynamic=None))

@@ -19,8 +19,8 @@ from mesh.names import fold
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.proxyconfig.upstreams import (
-    Surroundings,
-    UpstreamFacts,
+    CallerContext,
+    UpstreamInputs,
 )
 from mesh.resources.names import Labels, labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
@@ -38,7 +38,7 @@ class ExposedCheck(msgspec.Struct, frozen=True):
     path: str
 
 
-class HostFacts(msgspec.Struct, frozen=True):
+class HostInputs(msgspec.Struct, frozen=True):
     """The settings that apply to every sidecar of a host.
 
     Public listeners bind to `bind_address` unless a proxy's registration specifies an address. `ipv6` is True if the
@@ -57,7 +57,7 @@ def _no_keys(_source: KeySource) -> str:
 
 
 @dataclass(frozen=True)
-class SidecarFacts:
+class SidecarInputs:
     """All inputs of one sidecar's configuration.
 
     `service` includes the defaults from config entries. `upstreams` is keyed by label. `virtual` are the
@@ -66,7 +66,7 @@ class SidecarFacts:
     to ServiceEntry hosts.
     """
 
-    host: HostFacts
+    host: HostInputs
     service: Service
     application_port: int
     roots: CaRoots
@@ -74,7 +74,7 @@ class SidecarFacts:
     private_key_pem: str = field(repr=False)
     intentions: tuple[Intention, ...]
     config: EffectiveConfig
-    upstreams: Mapping[str, UpstreamFacts]
+    upstreams: Mapping[str, UpstreamInputs]
     virtual: tuple[VirtualIp, ...] = ()
     exposed_checks: tuple[ExposedCheck, ...] = ()
     keys: Callable[[KeySource], str] = _no_keys
@@ -123,9 +123,9 @@ class SidecarFacts:
         )
 
     @cached_property
-    def surroundings(self) -> Surroundings:
+    def surroundings(self) -> CallerContext:
         """The settings that apply to all upstreams of the proxy."""
-        return Surroundings(
+        return CallerContext(
             self.host.datacenter,
             self.roots.trust_domain,
             self.service_defaults,

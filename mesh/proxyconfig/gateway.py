@@ -27,7 +27,7 @@ from mesh.model.permission import PATH
 from mesh.model.remotes import RemoteCluster
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TargetConfig, TerminatedTls
 from mesh.proxyconfig.external import Egress, egress_of
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_backends import (
     Backend,
     GatewayTargets,
@@ -60,13 +60,13 @@ _UPSTREAM_KEYS = ("connect_timeout_ms",)  # the keys of the gateway's configurat
 
 
 @dataclass(frozen=True)
-class GatewayFacts:
+class GatewayInputs:
     """The inputs of a gateway instance. `proxy` has those that sidecars need too; its service is from `as_proxy`.
 
     `instances` returns the mTLS-capable instances of a service, as the same object until they change.
     """
 
-    proxy: SidecarFacts
+    proxy: SidecarInputs
     instances: InstancesOf
     credentials: Callable[[CredentialRef], Credential]
     acme_challenges: tuple[tuple[str, str], ...] = ()
@@ -154,7 +154,7 @@ class GatewayRenderer:
         """Return what `render` will ask for. The entries that its targets have looked up can lead to more services."""
         return self._planned(config, service, entitlement, remotes).needs
 
-    def render(self, facts: GatewayFacts, former: SidecarConfig | None = None) -> RenderedGateway:
+    def render(self, facts: GatewayInputs, former: SidecarConfig | None = None) -> RenderedGateway:
         """Render the instance's configuration. An invalid access log format keeps its value from `former`."""
         own, proxy = facts.proxy, facts.proxy.service.proxy
         assert proxy is not None, "the service comes from `as_proxy`"
@@ -184,11 +184,18 @@ class GatewayRenderer:
             plan.backends,
         )
 
-    def _caller_access(self, facts: GatewayFacts) -> CallerAccess:
-        name, default_allow, audit = facts.proxy.service.service, facts.proxy.host.default_allow, facts.proxy.is_audit
-        inputs = name, facts.intentions, default_allow, audit
+    def _caller_access(self, gateway_inputs: GatewayInputs) -> CallerAccess:
+        name, default_allow, audit = (
+            gateway_inputs.proxy.service.service,
+            gateway_inputs.proxy.host.default_allow,
+            gateway_inputs.proxy.is_audit,
+        )
+        inputs = name, gateway_inputs.intentions, default_allow, audit
         if self._access is None or self._access[0] != inputs:
-            self._access = inputs, CallerAccess(name, facts.intentions, default_allow=default_allow, audit=audit)
+            self._access = (
+                inputs,
+                CallerAccess(name, gateway_inputs.intentions, default_allow=default_allow, audit=audit),
+            )
         return self._access[1]
 
     def failed_conditions(self) -> set[str]:
@@ -299,7 +306,7 @@ def _needs(
 
 
 def listener_issuers(
-    own: SidecarFacts, listener: Listener, route_claims: Iterable[str], warnings: list[str]
+    own: SidecarInputs, listener: Listener, route_claims: Iterable[str], warnings: list[str]
 ) -> tuple[Provider, ...]:
     """Return the JWT issuers of an HTTP listener: those of the gateway's RequestAuthentications, and its own."""
     routed = filter(None, map(provider_of, route_claims))
@@ -310,12 +317,12 @@ def listener_issuers(
 class _Rendering:
     """One rendering of the listeners, which collects their problems and their JWT issuers."""
 
-    def __init__(self, facts: GatewayFacts, plan: _Plan, targets: GatewayTargets, access: CallerAccess) -> None:
+    def __init__(self, inputs: GatewayInputs, plan: _Plan, targets: GatewayTargets, access: CallerAccess) -> None:
         self.problems: list[ListenerProblem] = []
-        self.warnings = list(facts.proxy.workload.warnings)
+        self.warnings = list(inputs.proxy.workload.warnings)
         self.issuers: list[Provider] = []
         self.members: dict[tuple[str, int], tuple[Member, ...]] = {}
-        self._facts = facts
+        self._inputs = inputs
         self._plan = plan
         self._targets = targets
         self._access = access
@@ -325,7 +332,7 @@ class _Rendering:
         found = (
             self._plan.backends.get(chain_name(socket, one)) for one in socket.groups if not one.members[0].is_closed
         )
-        rules = (rule for policy in self._facts.proxy.workload.authorization for rule in policy.rules)
+        rules = (rule for policy in self._inputs.proxy.workload.authorization for rule in policy.rules)
         return all(one is not None and one.is_for_egress for one in found) and not any(
             any(one.path for one in rule.conditions) or any(one.attribute == PATH for one in rule.value_lists())
             for rule in rules
@@ -333,7 +340,7 @@ class _Rendering:
 
     def listeners(self, socket: Socket, settings: GatewaySettings) -> Iterator[GatewayListener]:
         """Yield a listener for each address of a socket."""
-        own, port = self._facts.proxy, settings.port_map.get(socket.port, socket.port)
+        own, port = self._inputs.proxy, settings.port_map.get(socket.port, socket.port)
         chains = tuple(self._chain(chain_name(socket, group), group) for group in socket.groups)
         members = tuple(member for group in socket.groups for member in group.members)
         given = LenientTable(own.service.proxy and own.service.proxy.config).count("max_inbound_connections")
@@ -353,7 +360,7 @@ class _Rendering:
         return self._targets.of_chain(backend.name, {backend: options}, self.warnings)[0]
 
     def _chain(self, name: str, group: Group) -> FilterChain:
-        own, listener, routes = self._facts.proxy, group.members[0].listener, self._plan.routes[name]
+        own, listener, routes = self._inputs.proxy, group.members[0].listener, self._plan.routes[name]
         is_http = listener.protocol in ("http", "https")
         claims = tuple(dict.fromkeys(claim for member in group.members for claim in member.listener.route_claims))
         issuers = listener_issuers(own, listener, claims, self.warnings) if is_http else ()
@@ -414,8 +421,8 @@ class _Rendering:
 
     def _credential(self, reference: CredentialRef) -> Credential:
         if reference.kind != "mesh":
-            return self._facts.credentials(reference)
-        own = self._facts.proxy
+            return self._inputs.credentials(reference)
+        own = self._inputs.proxy
         roots = "".join(root.root_cert_pem for root in own.roots.roots)
-        leaf = self._facts.named_leaf or Credential(own.certificate_chain_pem, own.private_key_pem)
+        leaf = self._inputs.named_leaf or Credential(own.certificate_chain_pem, own.private_key_pem)
         return replace(leaf, ca_pem=roots)

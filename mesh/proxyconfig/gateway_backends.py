@@ -19,7 +19,7 @@ from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
 from mesh.names import fold
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.names import Labels
 from mesh.traffic.chain import Chain, compile_backend, followed_services, imported_services
 from mesh.traffic.external_hosts import is_external, shown
@@ -146,7 +146,7 @@ class GatewayTargets:
         self._instances: dict[str, tuple[ServiceHealth, ...]] = {}
         self._rendered: dict[str, dict[Backend, _Rendered]] = {}  # by filter chain
         self._former: dict[str, dict[Backend, _Rendered]] = {}
-        self._settings: tuple[Surroundings, Mapping[str, object]] | None = None
+        self._settings: tuple[CallerContext, Mapping[str, object]] | None = None
 
     def take(
         self, config: EffectiveConfig, targets: Iterable[str], labels: Labels, datacenters: tuple[str, ...]
@@ -186,7 +186,7 @@ class GatewayTargets:
         return Resolved(chain, "", tuple(services), lookups, registered_services(chain), others)
 
     def begin(
-        self, here: Surroundings, settings: Mapping[str, object], instances_of: InstancesOf, registered_of: InstancesOf
+        self, here: CallerContext, settings: Mapping[str, object], instances_of: InstancesOf, registered_of: InstancesOf
     ) -> None:
         """Start a rendering, and forget the targets that the previous one did not use."""
         self._former = self._rendered if self._settings == (here, settings) else {}
@@ -231,7 +231,7 @@ class GatewayTargets:
             own = chain.policies.get(fold(chain.target.name), TargetPolicy())
             chain = replace(chain, policies={fold(chain.target.name): _overridden(own, options.policy)})
         here, settings = self._settings
-        known = UpstreamFacts(
+        known = UpstreamInputs(
             chain,
             {service: instances_of(service) for service in services},
             {service: self._registered[service] for service in registered},

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from mesh.model.catalog import Service
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.proxyconfig.endpoints import ip_address
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_settings import gateway_settings
 from mesh.proxyconfig.inbound import path_policy, public_address
 from mesh.traffic.fields import LenientTable
@@ -17,7 +17,7 @@ _BIND_ADDRESSES: Final = "envoy_gateway_bind_addresses"
 
 
 def registered_port_listeners(
-    gateway: SidecarFacts, chains: Iterable[FilterChain], warnings: list[str]
+    gateway: SidecarInputs, chains: Iterable[FilterChain], warnings: list[str]
 ) -> tuple[GatewayListener, ...]:
     """Return the listeners on the gateway's registered port, and on the other addresses that its settings ask for."""
     proxy = gateway.service.proxy

@@ -27,7 +27,7 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.proxyconfig.connection_settings import timeout_s
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.remote_trust import calling_peers
 from mesh.proxyconfig.upstreams import needs_http2, supported
 from mesh.resources.token_providers import providers_in, providers_named, tests_jwt_claims, with_keys
@@ -40,7 +40,7 @@ from mesh.traffic.resolver import rate_limit_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 
 
-def inbound_listener(facts: SidecarFacts, proxy: Proxy, warnings: list[str]) -> InboundListener | None:
+def inbound_listener(facts: SidecarInputs, proxy: Proxy, warnings: list[str]) -> InboundListener | None:
     """Return the listener of the application's default port, with those of its other ports, or None if it has none."""
     settings = LenientTable(proxy.config)
     port = settings.count("bind_port") or facts.service.port
@@ -80,19 +80,24 @@ def inbound_protocol(config: EffectiveConfig, workload: WorkloadConfig, proxy: P
 
 
 def _port_listener(
-    facts: SidecarFacts, proxy: Proxy, bind: tuple[str, int], local_address: str, port: ServicePort, warnings: list[str]
+    inputs: SidecarInputs,
+    proxy: Proxy,
+    bind: tuple[str, int],
+    local_address: str,
+    port: ServicePort,
+    warnings: list[str],
 ) -> InboundListener:
     service, settings, application_port = proxy.destination_service_name, LenientTable(proxy.config), port.port
-    spoken = inbound_protocol(facts.config, facts.workload, proxy, port)
+    spoken = inbound_protocol(inputs.config, inputs.workload, proxy, port)
     protocol = supported(spoken, service, warnings)
-    rules = facts.workload.rules(
-        source_rules(facts.intentions),
+    rules = inputs.workload.rules(
+        source_rules(inputs.intentions),
         port=application_port,
-        default_allow=facts.host.default_allow,
+        default_allow=inputs.host.default_allow,
     )
-    rules = with_peers(rules, calling_peers(facts.remotes, service), default_allow=facts.host.default_allow)
+    rules = with_peers(rules, calling_peers(inputs.remotes, service), default_allow=inputs.host.default_allow)
     warnings.extend(rule_problems(rules, http=protocol == "http", service=proxy.destination_service_name))
-    rules, audit = enforcing_providers(rules, audit=facts.is_audit)
+    rules, audit = enforcing_providers(rules, audit=inputs.is_audit)
     return InboundListener(
         bind_address=bind[0],
         bind_port=bind[1],
@@ -103,21 +108,21 @@ def _port_listener(
         protocol=protocol,
         local_http2=needs_http2(spoken),
         intentions=rules,
-        default_allow=facts.host.default_allow,
+        default_allow=inputs.host.default_allow,
         audit=audit,
-        mtls=facts.workload.mtls_at(application_port).value,
-        forward_client_cert=_forward_client_cert(facts, proxy, warnings),
-        client_cert_fields=_client_cert_fields(facts, proxy, warnings),
-        path_policy=path_policy(facts.config.entries, warnings),
+        mtls=inputs.workload.mtls_at(application_port).value,
+        forward_client_cert=_forward_client_cert(inputs, proxy, warnings),
+        client_cert_fields=_client_cert_fields(inputs, proxy, warnings),
+        path_policy=path_policy(inputs.config.entries, warnings),
         connect_timeout_s=settings.milliseconds("local_connect_timeout_ms") or CONNECT_TIMEOUT_S,
         request_timeout_s=settings.milliseconds("local_request_timeout_ms") or 0.0,
         idle_timeout_s=timeout_s(proxy.config, "local_idle_timeout_ms", warnings),
-        connections_max=facts.workload.connections_max.value or settings.count("max_inbound_connections") or 8192,
-        **_rate_limits(facts.service_defaults, warnings),
+        connections_max=inputs.workload.connections_max.value or settings.count("max_inbound_connections") or 8192,
+        **_rate_limits(inputs.service_defaults, warnings),
     )
 
 
-def token_issuers(facts: SidecarFacts, inbound: InboundListener | None, warnings: list[str]) -> tuple[Provider, ...]:
+def token_issuers(facts: SidecarInputs, inbound: InboundListener | None, warnings: list[str]) -> tuple[Provider, ...]:
     """Return the accepted JWT issuers: those of the service's RequestAuthentications and those in its intentions."""
     rules = [rule for port in _http_ports(inbound) for rule in port.intentions]
     if not _http_ports(inbound):
@@ -129,7 +134,7 @@ def token_issuers(facts: SidecarFacts, inbound: InboundListener | None, warnings
 
 
 def with_tokens(
-    facts: SidecarFacts, proxy: Proxy, inbound: InboundListener, issuers: tuple[Provider, ...], warnings: list[str]
+    facts: SidecarInputs, proxy: Proxy, inbound: InboundListener, issuers: tuple[Provider, ...], warnings: list[str]
 ) -> InboundListener:
     """Make the listener verify JWTs, or deny every connection if it has to verify them and cannot."""
     service, closed = (
@@ -177,7 +182,7 @@ def _http_ports(inbound: InboundListener | None) -> list[InboundListener]:
     return [] if inbound is None else [port for port in inbound.ports if port.protocol == "http"]
 
 
-def public_address(facts: SidecarFacts, proxy: Proxy) -> str | None:
+def public_address(facts: SidecarInputs, proxy: Proxy) -> str | None:
     """Return the address for public listeners, or None if the proxy's `bind_address` is not an IP address.
 
     As in Consul, `bind_address` overrides the registered address. The host's bind address is the fallback.
@@ -190,7 +195,7 @@ def public_address(facts: SidecarFacts, proxy: Proxy) -> str | None:
     return ip_address(facts.service.address) or fallback
 
 
-def _forward_client_cert(facts: SidecarFacts, proxy: Proxy, warnings: list[str]) -> ForwardClientCert:
+def _forward_client_cert(inputs: SidecarInputs, proxy: Proxy, warnings: list[str]) -> ForwardClientCert:
     """Return the mode in the opaque key `forward_client_cert`.
 
     As in Consul, SanitizeXForwardedClientCert in the `mesh` config entry overrides the key, and by default the
@@ -198,7 +203,7 @@ def _forward_client_cert(facts: SidecarFacts, proxy: Proxy, warnings: list[str])
     it. Sidecars send no such header, so appending would only let a client without a sidecar prepend other identities to
     its own.
     """
-    if MeshEntry.of(facts.config.entries.get(MESH_ENTRY)).http.sanitize_x_forwarded_client_cert:
+    if MeshEntry.of(inputs.config.entries.get(MESH_ENTRY)).http.sanitize_x_forwarded_client_cert:
         return "sanitize"
     given = proxy.config.get("forward_client_cert") or "sanitize_set"
     try:
@@ -210,7 +215,7 @@ def _forward_client_cert(facts: SidecarFacts, proxy: Proxy, warnings: list[str])
     return mode
 
 
-def _client_cert_fields(facts: SidecarFacts, proxy: Proxy, warnings: list[str]) -> tuple[ClientCertField, ...]:
+def _client_cert_fields(inputs: SidecarInputs, proxy: Proxy, warnings: list[str]) -> tuple[ClientCertField, ...]:
     """Return the fields that the opaque key `forward_client_cert_fields` adds to By and Hash. The default is URI."""
     given = proxy.config.get("forward_client_cert_fields")
     if given is None:

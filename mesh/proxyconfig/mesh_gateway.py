@@ -40,7 +40,7 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
 )
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.gateway_settings import networks_in
 from mesh.proxyconfig.inbound import public_address
@@ -74,14 +74,14 @@ _Zone = tuple[str, str]  # a datacenter and its trust domain
 
 
 @dataclass(frozen=True)
-class MeshGatewayFacts:
+class MeshGatewayInputs:
     """The inputs of a mesh gateway. `proxy` has its registration, the config entries and the local mesh gateways.
 
     `services` has the sidecars, Connect-native instances and terminating gateways of each local service, by case-folded
     name. `servers` are the peering ports of this cluster, and `peering_addresses` those of each peer.
     """
 
-    proxy: SidecarFacts
+    proxy: SidecarInputs
     services: Mapping[str, Sequence[ServiceHealth]]
     remotes: Sequence[RemoteCluster]
     nodes: Sequence[Node]
@@ -111,7 +111,7 @@ class MeshGatewayRenderer:
         self._address_counts = Counter[str]()  # the nodes count once, and so does each service
         self._local_addresses: tuple[str, ...] | None = None  # None: outdated
 
-    def render(self, facts: MeshGatewayFacts, former: SidecarConfig | None, warnings: list[str]) -> SidecarConfig:
+    def render(self, facts: MeshGatewayInputs, former: SidecarConfig | None, warnings: list[str]) -> SidecarConfig:
         """Render the gateway's configuration. An invalid access log format keeps its value from `former`."""
         own = facts.proxy
         assert own.service.proxy is not None
@@ -131,14 +131,14 @@ class MeshGatewayRenderer:
         defaults = replace(defaults, tcp_idle_timeout_s=defaults.tcp_idle_timeout_s or 0.0)
         return replace(config, gateway=_listeners(own, chain, warnings), connection_defaults=defaults)
 
-    def _update_services(self, facts: MeshGatewayFacts, relay: TargetConfig) -> None:
-        zone = facts.proxy.host.datacenter, facts.proxy.roots.trust_domain
+    def _update_services(self, inputs: MeshGatewayInputs, relay: TargetConfig) -> None:
+        zone = inputs.proxy.host.datacenter, inputs.proxy.roots.trust_domain
         is_same = (zone, relay) == (self._zone, self._relay)
         self._zone, self._relay = zone, relay
-        entries = facts.proxy.config.entries
-        for name in self._services.keys() - facts.services.keys():
+        entries = inputs.proxy.config.entries
+        for name in self._services.keys() - inputs.services.keys():
             self._count(self._services.pop(name).addresses, frozenset())
-        for name, rows in facts.services.items():
+        for name, rows in inputs.services.items():
             former, resolver = self._services.get(name), entries.get(("service-resolver", name))
             if former is None or not is_same or former.rows is not rows or former.resolver != resolver:
                 service = self._services[name] = _service(name, rows, resolver, zone, relay)
@@ -154,20 +154,20 @@ class MeshGatewayRenderer:
             if not counts[address]:
                 del counts[address]
 
-    def _routing(self, facts: MeshGatewayFacts, warnings: list[str]) -> SniRouting:
+    def _routing(self, inputs: MeshGatewayInputs, warnings: list[str]) -> SniRouting:
         """Return the local clients: the configured networks, or else the nodes and mesh instances in the catalog."""
-        proxy = facts.proxy.service.proxy
+        proxy = inputs.proxy.service.proxy
         assert proxy is not None
         if LOCAL_NETWORKS in proxy.config:
             return SniRouting(local_networks=networks_in(proxy.config, LOCAL_NETWORKS, warnings))
-        if facts.nodes is not self._nodes:
-            addresses = _ip_addresses(node.address for node in facts.nodes)
+        if inputs.nodes is not self._nodes:
+            addresses = _ip_addresses(node.address for node in inputs.nodes)
             self._count(self._node_addresses, addresses)
-            self._nodes, self._node_addresses = facts.nodes, addresses
+            self._nodes, self._node_addresses = inputs.nodes, addresses
         if self._local_addresses is None:
             self._local_addresses = tuple(self._address_counts)
         # A process that connects to an address of its own host has that address as its source, not the node's.
-        own = _ip_addresses((public_address(facts.proxy, proxy) or "",))
+        own = _ip_addresses((public_address(inputs.proxy, proxy) or "",))
         return SniRouting(self._local_addresses, (*_LOOPBACK_NETWORKS, *own))
 
 
@@ -215,17 +215,17 @@ def _service(
     return _Service(rows, resolver, tuple(targets), _ip_addresses(map(_address_of, usable)), tuple(warnings))
 
 
-def _hops(facts: MeshGatewayFacts) -> Iterator[TargetConfig]:
+def _hops(inputs: MeshGatewayInputs) -> Iterator[TargetConfig]:
     """Yield the targets for the gateways of remote clusters, and for peering streams."""
-    own = facts.proxy
+    own = inputs.proxy
     local = (*gateway_addresses(own.mesh_gateways, wan=False), *gateway_addresses(own.mesh_gateways, wan=True))
     loops = {(one.address, one.port) for one in local}  # a local gateway would relay the connection to itself
     has_streams = peers_through_gateways(own.config.entries.get(("mesh", "mesh")))
     zone = own.host.datacenter.lower(), own.roots.trust_domain.lower()
     if has_streams:
-        yield _hop(_SERVERS, peering_server_name(*zone), facts.servers, (), local_only=False)
+        yield _hop(_SERVERS, peering_server_name(*zone), inputs.servers, (), local_only=False)
     taken = {zone}
-    for cluster in sorted(facts.remotes, key=lambda one: bool(one.origin.peer)):  # no peer takes a datacenter's names
+    for cluster in sorted(inputs.remotes, key=lambda one: bool(one.origin.peer)):  # no peer takes a datacenter's names
         zone = cluster.datacenter.lower(), cluster.trust_domain.lower()
         if not all(zone) or zone in taken:
             continue
@@ -238,7 +238,7 @@ def _hops(facts: MeshGatewayFacts) -> Iterator[TargetConfig]:
             local_only=True,
         )
         if has_streams and cluster.origin.peer:
-            addresses = facts.peering_addresses.get(cluster.origin.peer, ())
+            addresses = inputs.peering_addresses.get(cluster.origin.peer, ())
             yield _hop(
                 remote_label(_SERVERS, cluster.origin), peering_server_name(*zone), addresses, loops, local_only=True
             )
@@ -257,7 +257,7 @@ def _hop(
     return replace(_HOP, name=name, endpoints=tuple(endpoints), server_names=(server_name,), local_only=local_only)
 
 
-def _listeners(own: SidecarFacts, chain: FilterChain, warnings: list[str]) -> tuple[GatewayListener, ...]:
+def _listeners(own: SidecarInputs, chain: FilterChain, warnings: list[str]) -> tuple[GatewayListener, ...]:
     """Return the gateway's listeners. Its settings may have the names that Consul once used for mesh gateways."""
     service, proxy = own.service, own.service.proxy
     assert proxy is not None

@@ -14,15 +14,15 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.claims import without_listed_claims
 from mesh.proxyconfig.endpoints import LOOPBACK
 from mesh.proxyconfig.external_listeners import ExternalListeners
-from mesh.proxyconfig.facts import SidecarFacts
-from mesh.proxyconfig.upstreams import UpstreamFacts, outbound_listener
+from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.upstreams import UpstreamInputs, outbound_listener
 from mesh.proxyconfig.virtual import VirtualListeners, home_in, preload_limit
 
 LOOPBACK_V6 = "::1"
 
 
 def outbound_listeners(
-    facts: SidecarFacts, proxy: Proxy, former: SidecarConfig | None, virtual: VirtualListeners, warnings: list[str]
+    facts: SidecarInputs, proxy: Proxy, former: SidecarConfig | None, virtual: VirtualListeners, warnings: list[str]
 ) -> tuple[OutboundListener, ...]:
     here = facts.surroundings
     before = former.outbound if former is not None else ()
@@ -31,7 +31,7 @@ def outbound_listeners(
     listeners = []
     for upstream in proxy.upstreams:
         label = upstream_label(upstream, here.datacenter)
-        known = facts.upstreams.get(label, UpstreamFacts(None))
+        known = facts.upstreams.get(label, UpstreamInputs(None))
         listener = outbound_listener(upstream, known, here, warnings)
         if listener is None and known.chain is None:
             listener = served.get(upstream.local_bind_port)

@@ -15,7 +15,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.access_logs import sidecar_access_log
 from mesh.proxyconfig.connection_settings import connection_defaults, head_bytes_max
 from mesh.proxyconfig.exposed import exposed_listeners
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_ports, with_tokens
 from mesh.proxyconfig.outbound import outbound_listeners
 from mesh.proxyconfig.remote_trust import remote_bundles
@@ -38,7 +38,7 @@ class Rendered(msgspec.Struct, frozen=True):
 
 
 def render(
-    facts: SidecarFacts, former: SidecarConfig | None = None, virtual: VirtualListeners | None = None
+    facts: SidecarInputs, former: SidecarConfig | None = None, virtual: VirtualListeners | None = None
 ) -> Rendered:
     """Render the sidecar's configuration.
 
@@ -65,7 +65,7 @@ def render(
     )
 
 
-def without_listeners(facts: SidecarFacts, former: SidecarConfig | None, warnings: list[str]) -> SidecarConfig:
+def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnings: list[str]) -> SidecarConfig:
     """Render what sidecars and gateways have in common: the identity, the telemetry and the connection settings."""
     proxy, trust_domain = facts.service.proxy, facts.roots.trust_domain
     assert proxy is not None, "only proxies are rendered"

@@ -37,7 +37,7 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.proxyconfig.connection_settings import HEAD_KIB_MAX
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_tokens
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name, instance_server_name, service_server_name
@@ -100,14 +100,14 @@ def _link(service: str, given: LinkedService) -> Link:
 
 
 @dataclass(frozen=True)
-class LinkFacts:
+class LinkInputs:
     """The inputs of one linked service. `proxy` has the gateway's registration, and the service's leaf and intentions.
 
     `instances` are the service's own, not its sidecars. `gateway` is the key of this instance of the gateway.
     """
 
     link: Link
-    proxy: SidecarFacts
+    proxy: SidecarInputs
     instances: Sequence[ServiceHealth]
     credentials: Callable[[CredentialRef], Credential]
     gateway: InstanceKey | None = None
@@ -145,7 +145,7 @@ def as_sidecar(service: str, instances: Sequence[ServiceHealth], config: Effecti
     )
 
 
-def render_link(facts: LinkFacts) -> RenderedLink:
+def render_link(facts: LinkInputs) -> RenderedLink:
     """Render the chains of a linked service. If its rules cannot be rendered, it has none."""
     name, warnings = facts.link.service, list[str]()
     renderer, chains = _Chains(facts, warnings), tuple[FilterChain, ...]()
@@ -163,10 +163,10 @@ def render_link(facts: LinkFacts) -> RenderedLink:
 class _Chains:
     """The renderer of one service's chains. `key_sources` are those of the JWT providers that they use."""
 
-    def __init__(self, facts: LinkFacts, warnings: list[str]) -> None:
-        own, link = facts.proxy, facts.link
+    def __init__(self, inputs: LinkInputs, warnings: list[str]) -> None:
+        own, link = inputs.proxy, inputs.link
         self.key_sources: list[KeySource] = []
-        self._facts = facts
+        self._inputs = inputs
         self._warnings = warnings
         self._zone = own.host.datacenter, own.roots.trust_domain
         self._config = own.config.service(link.service)
@@ -177,8 +177,8 @@ class _Chains:
 
     def all(self) -> Iterator[FilterChain | None]:
         """Yield the chains, and None for each that cannot be served. Raise ConfigError if the resolver is invalid."""
-        service = self._facts.link.service
-        rows = [row for row in self._facts.instances if not row.service.kind]
+        service = self._inputs.link.service
+        rows = [row for row in self._inputs.instances if not row.service.kind]
         destination = destination_of(self._config.entry("service-defaults"))
         if destination is not None:
             endpoints = [EndpointConfig(address, address, destination.port) for address in destination.addresses]
@@ -206,7 +206,7 @@ class _Chains:
         return list(filter(self._may_call, endpoints))
 
     def _may_call(self, endpoint: EndpointConfig) -> bool:
-        allowed = self._facts.link.allowed
+        allowed = self._inputs.link.allowed
         if allowed is None or is_allowed(allowed, endpoint.address, endpoint.port):
             return True
         self._warnings.append(
@@ -217,8 +217,8 @@ class _Chains:
 
     def _inbound(self, name: str, rows: Sequence[ServiceHealth]) -> InboundListener | None:
         """Return the listener that a sidecar of these instances would have, or None if their policies differ."""
-        service, config, warnings = self._facts.link.service, self._facts.proxy.config, self._warnings
-        own = with_fields(self._facts.proxy, service=as_sidecar(service, rows or self._facts.instances, config))
+        service, config, warnings = self._inputs.link.service, self._inputs.proxy.config, self._warnings
+        own = with_fields(self._inputs.proxy, service=as_sidecar(service, rows or self._inputs.instances, config))
         shared, proxy = own.workload, own.service.proxy
         warnings += shared.warnings
         for row in rows:
@@ -242,7 +242,7 @@ class _Chains:
         if inbound is None:
             return None
         is_http = inbound.protocol == "http"
-        by_host = _by_host(endpoints) if is_http and self._facts.link.rewrites_host else {"": list(endpoints)}
+        by_host = _by_host(endpoints) if is_http and self._inputs.link.rewrites_host else {"": list(endpoints)}
         weighted = tuple(
             WeightedTarget(
                 f"{name}@{host}" if host else name, sum(one.weight for one in group if one.healthy) or 1, host
@@ -272,17 +272,17 @@ class _Chains:
 
     def _instance_names(self, chain: str) -> tuple[str, ...]:
         """Return the name under which callers reach a service's own chain through a mesh gateway."""
-        gateway, service = self._facts.gateway, self._facts.link.service
+        gateway, service = self._inputs.gateway, self._inputs.link.service
         return (instance_server_name(gateway, service, *self._zone),) if gateway and chain == service else ()
 
     def _target(self, name: str, endpoints: Sequence[EndpointConfig], inbound: InboundListener) -> TargetConfig:
-        link, credential = self._facts.link, self._facts.credentials
+        link, credential = self._inputs.link, self._inputs.credentials
         tls = None
         if link.ca is not None:
             client = None if link.client is None else credential(link.client)
             tls = OriginatedTls(link.server_name, ca=credential(link.ca), client=client)
             self._warnings += (one.problem for one in (tls.ca, tls.client) if one is not None and one.problem)
-        gateway = self._facts.proxy.service.proxy
+        gateway = self._inputs.proxy.service.proxy
         timeout_s = LenientTable(gateway and gateway.config).milliseconds("connect_timeout_ms")
         return TargetConfig(
             name,

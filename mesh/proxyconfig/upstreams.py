@@ -41,7 +41,7 @@ from mesh.traffic.service_resources import parse_target
 
 
 @dataclass(frozen=True)
-class UpstreamFacts:
+class UpstreamInputs:
     """The cluster state of one upstream.
 
     `chain` is None if the upstream's config entries are invalid; the upstream then keeps its previous configuration.
@@ -66,7 +66,7 @@ def are_unmeshed(rows: Sequence[ServiceHealth]) -> bool:
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class CallerContext:
     """The calling sidecar's datacenter, trust domain and service-defaults."""
 
     datacenter: str
@@ -79,7 +79,7 @@ class Surroundings:
 
 
 def outbound_listener(
-    upstream: Upstream, known: UpstreamFacts, here: Surroundings, warnings: list[str]
+    upstream: Upstream, known: UpstreamInputs, here: CallerContext, warnings: list[str]
 ) -> OutboundListener | None:
     """Return the listener of one upstream, or None if it has no valid chain or, with a warning, is unsupported."""
     name = upstream.destination_name
@@ -105,7 +105,7 @@ class UpstreamRender:
     """The renderer of one upstream, declared or not, with the settings that apply to all its targets."""
 
     def __init__(
-        self, upstream: Upstream, known: UpstreamFacts, chain: Chain, here: Surroundings, warnings: list[str]
+        self, upstream: Upstream, known: UpstreamInputs, chain: Chain, here: CallerContext, warnings: list[str]
     ) -> None:
         self._name = upstream.destination_name
         self._label = upstream_label(upstream, here.datacenter)

@@ -33,7 +33,7 @@ from mesh.proxyconfig.external_listeners import RenderedHosts
 from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.names import qualified_homes, service_home
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import Entries
@@ -129,10 +129,10 @@ class VirtualListeners:
     def render(
         self,
         services: Sequence[VirtualIp],
-        upstreams: Mapping[str, UpstreamFacts],
+        upstreams: Mapping[str, UpstreamInputs],
         declared: Iterable[Upstream],
         entries: Entries,
-        here: Surroundings,
+        here: CallerContext,
         former: Mapping[str, OutboundListener],
         warnings: list[str],
         deferred: Collection[str] = (),
@@ -198,13 +198,13 @@ class VirtualListeners:
                     yield replace(listener, aliases=free, claimed=claimed) if free else listener
 
 
-def _may_leave_mesh(chain: Chain, known: UpstreamFacts, here: Surroundings) -> bool:
+def _may_leave_mesh(chain: Chain, known: UpstreamInputs, here: CallerContext) -> bool:
     """Return whether a target of the chain could be an external host, because no service has its name."""
     groups = (target.instances[0] for target in (chain.target, *chain.targets))
     return bool(here.egress and here.egress.known) and any(not known.instances.get(one.service) for one in groups)
 
 
-def _placeholder(service: VirtualIp, here: Surroundings, *, on_demand: bool) -> _Service:
+def _placeholder(service: VirtualIp, here: CallerContext, *, on_demand: bool) -> _Service:
     """Return listeners without endpoints for all addresses of a service. Unless `on_demand`, they close connections."""
     name, addresses = service.service, addresses_of(service) or ServiceAddresses()
     target = TargetConfig(name, (str(service_spiffe_id(here.trust_domain, here.datacenter, name)),), service=name)
@@ -217,7 +217,7 @@ def _placeholder(service: VirtualIp, here: Surroundings, *, on_demand: bool) -> 
     return _Service(listener, tuple(filter(None, map(ip_address, addresses.tagged))), tuple(direct), ())
 
 
-def _without_chain(service: VirtualIp, here: Surroundings, former: OutboundListener | None) -> _Service | None:
+def _without_chain(service: VirtualIp, here: CallerContext, former: OutboundListener | None) -> _Service | None:
     """Return the listeners of a service whose config entries are invalid, so that its calls stay in the mesh."""
     closed = _placeholder(service, here, on_demand=False)
     if former is not None and not former.on_demand:
@@ -226,7 +226,7 @@ def _without_chain(service: VirtualIp, here: Surroundings, former: OutboundListe
 
 
 def _render(
-    service: VirtualIp, upstream: Upstream, known: UpstreamFacts, chain: Chain, entries: Entries, here: Surroundings
+    service: VirtualIp, upstream: Upstream, known: UpstreamInputs, chain: Chain, entries: Entries, here: CallerContext
 ) -> _Service:
     name = service.service
     warnings: list[str] = []
@@ -247,7 +247,7 @@ def _render(
 
 
 def _destination_listeners(
-    listener: OutboundListener, rows: Sequence[ServiceHealth], entries: Entries, here: Surroundings
+    listener: OutboundListener, rows: Sequence[ServiceHealth], entries: Entries, here: CallerContext
 ) -> Iterator[OutboundListener]:
     """Yield a listener for each address of the service's `Destination`, which asks the terminating gateways for it."""
     destination = destination_of(entries.get(("service-defaults", fold(listener.service))))

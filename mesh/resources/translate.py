@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from mesh.errors import ConfigError, InvalidField
 from mesh.names import ServiceRef
 from mesh.proxy.access_log.formats import compile_log
-from mesh.proxy.access_log.record import Surroundings
+from mesh.proxy.access_log.record import LogContext
 from mesh.resources import canary
 from mesh.resources.cert_manager import certificate_of, issuer_of
 from mesh.resources.document import Document
@@ -121,7 +121,7 @@ def translate(document: Document, homes: Homes | None = None) -> Translation:
         case "MeshConfig":
             log = mesh_access_log(spec)
             try:
-                compile_log(log.text_format, log.json_format, Surroundings())
+                compile_log(log.text_format, log.json_format, LogContext())
             except ConfigError as error:
                 raise InvalidField("accessLogFormat", error) from None
     return Translation(source)

@@ -24,11 +24,11 @@ NO_SECRETS = {
     ("Unfulfillable", "secret"),  # a name
     # These hold values of Credential, which hides its own key.
     ("_Proxy", "credentials"),
-    ("GatewayFacts", "credentials"),
+    ("GatewayInputs", "credentials"),
     ("GatewayHost", "credentials"),
-    ("LinkFacts", "credentials"),
+    ("LinkInputs", "credentials"),
     ("Origination", "credentials"),
-    ("SidecarFacts", "credentials"),
+    ("SidecarInputs", "credentials"),
 }
 OTHER_NAMES = {
     ("Material", "key"),

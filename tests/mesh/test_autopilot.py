@@ -1,15 +1,15 @@
 """Who is healthy, and what follows for votes."""
 
-from mesh.autopilot import Autopilot, ServerFacts, failure_tolerance, may_lose_one, may_vote
+from mesh.autopilot import Autopilot, ServerInputs, failure_tolerance, may_lose_one, may_vote
 from mesh.model.autopilot import AutopilotConfig
 
 CONFIG = AutopilotConfig()
-LEADER = ServerFacts("a", is_voter=True, is_alive=True, last_term=3, last_index=1000)
+LEADER = ServerInputs("a", is_voter=True, is_alive=True, last_term=3, last_index=1000)
 
 
-def follower(**changes: object) -> ServerFacts:
+def follower(**changes: object) -> ServerInputs:
     facts = {"is_voter": True, "is_alive": True, "last_contact_s": 0.1, "last_term": 3, "last_index": 1000}
-    return ServerFacts("b", **{**facts, **changes})
+    return ServerInputs("b", **{**facts, **changes})
 
 
 def test_a_healthy_server_is_alive_in_contact_and_close_to_the_end_of_the_log() -> None:
@@ -50,9 +50,9 @@ def test_dead_voters_are_removed_only_while_the_live_ones_form_a_quorum() -> Non
 
 def test_the_tolerance_is_what_healthy_voters_have_beyond_a_quorum() -> None:
     autopilot = Autopilot()
-    servers = [LEADER, follower(), ServerFacts("c", is_voter=True, is_alive=False)]
+    servers = [LEADER, follower(), ServerInputs("c", is_voter=True, is_alive=False)]
     assert failure_tolerance(servers, autopilot.observe(servers, LEADER, CONFIG, 0.0)) == 0
     servers = [LEADER, follower()]
     assert failure_tolerance(servers, autopilot.observe(servers, LEADER, CONFIG, 0.0)) == 0
-    servers = [LEADER, follower(), ServerFacts("c", True, True, 0.0, 3, 1000)]
+    servers = [LEADER, follower(), ServerInputs("c", True, True, 0.0, 3, 1000)]
     assert failure_tolerance(servers, autopilot.observe(servers, LEADER, CONFIG, 0.0)) == 1

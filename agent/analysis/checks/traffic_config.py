@@ -20,7 +20,7 @@ from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.proxyconfig.off_mesh import gateway_service, originates, other_spellings
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts, UpstreamRender, are_unmeshed
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.names import home_of
 from mesh.traffic.chain import Chain, Instances, compile_chain
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
@@ -174,7 +174,7 @@ def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
 def _of_chains(
     chains: Iterable[Chain], uncounted: Set[str], instances: Mapping[str, Sequence[ServiceHealth]], datacenter: str
 ) -> Iterator[Finding]:
-    here = Surroundings(datacenter, "", None)
+    here = CallerContext(datacenter, "", None)
     for chain in chains:
         service = shown(chain.service)
         yield from _unreachable_rules(service, [rule for host in chain.routes.hosts for rule in host.rules])
@@ -185,7 +185,7 @@ def _of_chains(
         )
         render = UpstreamRender(
             Upstream(service),
-            UpstreamFacts(chain, {name: tuple(rows) for name, rows in instances.items()}),
+            UpstreamInputs(chain, {name: tuple(rows) for name, rows in instances.items()}),
             chain,
             here,
             [],

@@ -13,7 +13,7 @@ from agent.api.common.filtering import filtered
 from agent.api.common.shapes import JsonObject, coordinate_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
-from agent.api.local.host_facts import HostFacts, host_facts
+from agent.api.local.host_facts import HostFacts, host_info
 from agent.api.query_descriptions import FLAG
 from agent.config import AgentConfig
 from agent.http.permission import AGENT, ANYBODY, by_agent, by_handler
@@ -286,7 +286,7 @@ class AgentApi(Endpoints):
         answer=HostFacts,
     )
     async def _host(self, request: ApiRequest) -> ApiResponse:
-        return json_response(await host_facts(self._config.data_dir or "/", now_s=self._runtime.unix_time_s()))
+        return json_response(await host_info(self._config.data_dir or "/", now_s=self._runtime.unix_time_s()))
 
     @route(
         "GET /v1/agent/metrics",

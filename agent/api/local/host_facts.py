@@ -9,7 +9,7 @@ from typing import Annotated, TypedDict, TypeVar
 
 import trio
 
-FactT = TypeVar("FactT")
+SectionT = TypeVar("SectionT")
 
 
 class Memory(TypedDict):
@@ -65,7 +65,7 @@ class HostFacts(TypedDict):
     Errors: Annotated[list[str] | None, "The reasons why sections could not be read"]
 
 
-async def host_facts(disk_path: str, *, now_s: float) -> HostFacts:
+async def host_info(disk_path: str, *, now_s: float) -> HostFacts:
     """Collect the host's memory, CPU and kernel information, and the usage of the disk that holds `disk_path`.
 
     `now_s` is Unix time. The work runs in a thread because a disk can hang.
@@ -76,7 +76,7 @@ async def host_facts(disk_path: str, *, now_s: float) -> HostFacts:
 def _gather(disk_path: str, now_s: float) -> HostFacts:
     errors: list[str] = []
 
-    def fact(name: str, read: Callable[[], FactT]) -> FactT | None:
+    def fact(name: str, read: Callable[[], SectionT]) -> SectionT | None:
         try:
             return read()
         except (OSError, ValueError, LookupError) as error:

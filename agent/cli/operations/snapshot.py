@@ -17,7 +17,7 @@ from agent.cli.security.agent_tls import ACL_MODE, acl_summary
 if TYPE_CHECKING:
     from agent.backups.snapshot_archive import ArchiveMeta
 
-_FACTS = {"version": "Version", "dc": "Datacenter", "node": "NodeName"}  # in the agent's Config
+_FILENAME_PARTS = {"version": "Version", "dc": "Datacenter", "node": "NodeName"}  # in the agent's Config
 
 
 @click.group(cls=GoGroup)
@@ -48,7 +48,7 @@ def save(*, file: Path, facts: str, **_: object) -> None:
 
     api = connect()
     if facts:
-        file = file.with_stem("-".join((file.stem, *_facts(api, facts.split(",")))))
+        file = file.with_stem("-".join((file.stem, *_filename_parts(api, facts.split(",")))))
     data = api.call("GET", "/v1/snapshot").content
     try:
         meta, state = read_archive(BytesIO(data), None)
@@ -62,20 +62,20 @@ def save(*, file: Path, facts: str, **_: object) -> None:
         click.echo(f"Saved and verified snapshot to index {meta.index}")
 
 
-def _facts(api: Api, wanted: Collection[str]) -> Iterator[str]:
+def _filename_parts(api: Api, wanted: Collection[str]) -> Iterator[str]:
     """Yield the strings that -append-filename adds to the snapshot's file name.
 
     `wanted` selects among the agent's version, datacenter, node name and leader status, which come in that order.
     """
-    unknown = set(wanted) - {*_FACTS, "status"}
+    unknown = set(wanted) - {*_FILENAME_PARTS, "status"}
     if unknown:
-        raise click.BadParameter(f"{unknown.pop()!r} is not one of {', '.join(_FACTS)} or status")
+        raise click.BadParameter(f"{unknown.pop()!r} is not one of {', '.join(_FILENAME_PARTS)} or status")
     about = api.get("/v1/agent/self")
     assert isinstance(about, dict)
     config, statistics = about["Config"], about["Stats"]
     assert isinstance(config, dict)
     assert isinstance(statistics, dict)
-    for name, field in _FACTS.items():
+    for name, field in _FILENAME_PARTS.items():
         if name in wanted:
             yield str(config[field])
     if "status" in wanted:

@@ -12,7 +12,7 @@ from agent.dataplane.telemetry.log_files import LineFile
 from agent.dataplane.telemetry.otlp import LogEntry, OtlpSender, encode_logs
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.formats import compile_log
-from mesh.proxy.access_log.record import Line, LoggedExchange, Surroundings
+from mesh.proxy.access_log.record import Line, LogContext, LoggedExchange
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxy.trace_context import TraceContext
 
@@ -23,9 +23,9 @@ OTLP: Final = "otlp"
 Clock = Callable[[], float]
 
 
-def surroundings() -> Surroundings:
+def log_context() -> LogContext:
     """Return this process's host name and environment, for the operators HOSTNAME and ENVIRONMENT."""
-    return Surroundings(socket.gethostname(), dict(os.environ))
+    return LogContext(socket.gethostname(), dict(os.environ))
 
 
 class TracedExchange(LoggedExchange, Protocol):
@@ -119,7 +119,7 @@ class _Prepared:
 class AccessLogs:
     """All logs of one worker. A configuration is prepared first, and then either committed or abandoned."""
 
-    def __init__(self, clock: Clock, around: Surroundings) -> None:
+    def __init__(self, clock: Clock, around: LogContext) -> None:
         """Create an empty set of logs. `clock` is the reactor's clock."""
         self._clock = clock
         self._around = around

@@ -12,7 +12,7 @@ from mesh.filters.ext_authz.delegation import has_provider
 from mesh.model.catalog import Upstream
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import EndpointConfig, SidecarConfig, TargetConfig
-from mesh.proxyconfig.facts import SidecarFacts
+from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.upstreams import UpstreamRender
 from mesh.proxyconfig.validation import check_target
 from mesh.resources.names import is_external_host, reference, service_of, spellings
@@ -57,7 +57,7 @@ def provider_upstreams(workload: WorkloadConfig) -> Iterator[str]:
 
 def with_providers(
     proxy: SidecarConfig,
-    facts: SidecarFacts,
+    facts: SidecarInputs,
     target_of: Callable[[str, int], TargetConfig | None],
     warnings: list[str],
 ) -> SidecarConfig:
@@ -100,7 +100,7 @@ def _target(
     return replace(target, name=provider.target, http2="always" if provider.is_grpc else target.http2)
 
 
-def with_sidecar_providers(sidecar: SidecarConfig, facts: SidecarFacts, warnings: list[str]) -> SidecarConfig:
+def with_sidecar_providers(sidecar: SidecarConfig, facts: SidecarInputs, warnings: list[str]) -> SidecarConfig:
     """Add the providers to a sidecar whose listeners are rendered."""
 
     def target_of(label: str, port: int) -> TargetConfig | None:

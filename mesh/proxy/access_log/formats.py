@@ -11,7 +11,7 @@ import msgspec
 
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.operators import compile_operator
-from mesh.proxy.access_log.record import Line, LoggedExchange, Named, Reader, Surroundings
+from mesh.proxy.access_log.record import Line, LogContext, LoggedExchange, Named, Reader
 from mesh.proxy.access_log.text import as_text, json_text, json_value, shown
 from mesh.proxy.access_log.usual import consul_line, envoy_line
 
@@ -61,7 +61,7 @@ OPERATOR = re.compile(r"%%|%([A-Z][A-Z0-9_]*)(?:\((.*?)\))?(?::([0-9]+))?%", re.
 default_line = envoy_line  # its name in the first release
 
 
-def compile_log(text_format: str, json_format: str, surroundings: Surroundings) -> Line:
+def compile_log(text_format: str, json_format: str, surroundings: LogContext) -> Line:
     """Compile the configured text or JSON format, or Envoy's default if neither is set.
 
     Raises ConfigError with the problem and its position.
@@ -75,7 +75,7 @@ def compile_log(text_format: str, json_format: str, surroundings: Surroundings) 
     return envoy_line() if chosen == ENVOY_FORMAT else compile_text(chosen, surroundings)
 
 
-def _pieces(given: str, surroundings: Surroundings) -> list[str | Reader]:
+def _pieces(given: str, context: LogContext) -> list[str | Reader]:
     """Split a format into literal text and compiled operators. Raises ConfigError with the 1-based position."""
     if len(given) > FORMAT_CHARACTERS_MAX:
         raise ConfigError(f"the access log format has {len(given)} characters; the limit is {FORMAT_CHARACTERS_MAX}")
@@ -104,7 +104,7 @@ def _pieces(given: str, surroundings: Surroundings) -> list[str | Reader]:
             raise ConfigError(f"position {percent + 1}: the operator's maximum length, {digits}, is too large")
         try:
             length_max = None if digits is None else int(digits)
-            pieces.append(compile_operator(match[1], match[2] or "", length_max, surroundings))
+            pieces.append(compile_operator(match[1], match[2] or "", length_max, context))
         except ConfigError as error:
             raise ConfigError(f"position {percent + 1}: {error}") from error
     if literal:
@@ -112,7 +112,7 @@ def _pieces(given: str, surroundings: Surroundings) -> list[str | Reader]:
     return pieces
 
 
-def compile_text(given: str, surroundings: Surroundings) -> Line:
+def compile_text(given: str, surroundings: LogContext) -> Line:
     """Compile a text format, adding a final line feed if it has none. Raises ConfigError."""
     pieces = _pieces(given, surroundings)
     template = "".join(piece.replace("%", "%%") if isinstance(piece, str) else "%b" for piece in pieces).encode()
@@ -127,7 +127,7 @@ def compile_text(given: str, surroundings: Surroundings) -> Line:
     return line
 
 
-def compile_value(given: str, surroundings: Surroundings) -> Line:
+def compile_value(given: str, surroundings: LogContext) -> Line:
     """Compile a format for a header value: like `compile_text`, but add no line feed. Raises ConfigError."""
     whole = compile_text(given + "\n", surroundings)
     return lambda exchange, ended_at, offset_s: whole(exchange, ended_at, offset_s)[:-1]
@@ -143,7 +143,7 @@ def named_headers(exchange: LoggedExchange) -> Named:
 _Part = str | tuple[str | Reader, ...]  # literal JSON text, or the pieces of one value
 
 
-def compile_json(given: str, surroundings: Surroundings) -> Line:
+def compile_json(given: str, surroundings: LogContext) -> Line:
     """Compile a JSON object whose strings contain operators.
 
     Objects and lists may nest. A string that consists of a single operator becomes a typed value: a number, a string,
@@ -168,12 +168,12 @@ def compile_json(given: str, surroundings: Surroundings) -> Line:
     return line
 
 
-def _json_parts(value: object, where: str, depth: int, surroundings: Surroundings) -> list[_Part]:
+def _json_parts(value: object, where: str, depth: int, context: LogContext) -> list[_Part]:
     if depth > JSON_DEPTH_MAX:
         raise ConfigError(f"{where}: the JSON access log format is nested more than {JSON_DEPTH_MAX} levels deep")
     if isinstance(value, str):
         try:
-            pieces = _pieces(value, surroundings)
+            pieces = _pieces(value, context)
         except ConfigError as error:
             raise ConfigError(f"{where}, {error}") from error
         if all(isinstance(piece, str) for piece in pieces):
@@ -183,14 +183,14 @@ def _json_parts(value: object, where: str, depth: int, surroundings: Surrounding
         parts: list[_Part] = ["{"]
         for number, (key, inner) in enumerate(value.items()):
             parts.append(f"{',' if number else ''}{json_text(key)}:")
-            parts.extend(_json_parts(inner, f"{where}.{key}" if where else key, depth + 1, surroundings))
+            parts.extend(_json_parts(inner, f"{where}.{key}" if where else key, depth + 1, context))
         return [*parts, "}"]
     if isinstance(value, list):
         parts = ["["]
         for number, inner in enumerate(value):
             if number:
                 parts.append(",")
-            parts.extend(_json_parts(inner, f"{where}[{number}]", depth + 1, surroundings))
+            parts.extend(_json_parts(inner, f"{where}[{number}]", depth + 1, context))
         return [*parts, "]"]
     return [msgspec.json.encode(value).decode()]
 

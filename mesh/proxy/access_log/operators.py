@@ -6,7 +6,7 @@ import msgspec
 
 from mesh.errors import ConfigError
 from mesh.proxy.access_log import headers
-from mesh.proxy.access_log.record import LoggedExchange, Named, Reader, Surroundings, Value
+from mesh.proxy.access_log.record import LogContext, LoggedExchange, Named, Reader, Value
 from mesh.proxy.access_log.times import compile_between, compile_time, duration_ms, end_clock, start_clock
 from mesh.proxy.access_log.values import VALUES, Get, reader
 
@@ -93,7 +93,7 @@ class _Coalesce(msgspec.Struct):
     operators: list[str | _Coalesced]
 
 
-def compile_operator(name: str, argument: str, length_max: int | None, surroundings: Surroundings) -> Reader:
+def compile_operator(name: str, argument: str, length_max: int | None, surroundings: LogContext) -> Reader:
     """Return the reader for `%name(argument):length_max%`. Raises ConfigError naming the operator."""
     if name in _UNSUPPORTED:
         raise ConfigError(f"%{name}%: {_UNSUPPORTED[name]}")
@@ -129,7 +129,7 @@ def _truncated(whole: Reader, length_max: int) -> Reader:
     return read
 
 
-def _coalesce(argument: str, surroundings: Surroundings) -> Reader:
+def _coalesce(argument: str, context: LogContext) -> Reader:
     """Return a reader that yields the value of the first listed operator that has one."""
     try:
         given = msgspec.json.decode(argument, type=_Coalesce).operators
@@ -144,7 +144,7 @@ def _coalesce(argument: str, surroundings: Surroundings) -> Reader:
         part = _Coalesced(item) if isinstance(item, str) else item
         if part.command == "COALESCE":
             raise ConfigError("%COALESCE% cannot be nested inside another %COALESCE%")
-        chain.append(compile_operator(part.command, part.param, part.max_length, surroundings))
+        chain.append(compile_operator(part.command, part.param, part.max_length, context))
 
     def read(exchange: LoggedExchange, ended_at: float, offset_s: float, named: Named) -> Value:
         for one in chain:

@@ -99,7 +99,7 @@ class LoggedExchange(Protocol):
         """Return the listener's dispatcher, whose `name` is logged as the filter chain name."""
 
 
-class Surroundings(msgspec.Struct, frozen=True):
+class LogContext(msgspec.Struct, frozen=True):
     """Values for operators that do not depend on the request."""
 
     hostname: str = ""

@@ -11,7 +11,7 @@ from agent.gossip import servers as membership
 from agent.leader import voters
 from agent.rpc.calls import TransferLeadership
 from mesh.autopilot import Health as AutopilotHealth
-from mesh.autopilot import ServerFacts, may_demote
+from mesh.autopilot import ServerInputs, may_demote
 from mesh.errors import ConfigError, Refused
 from mesh.model.command import Applied, KvSet
 from tests.support.agents.clusters import Running, until, world
@@ -106,7 +106,7 @@ def test_a_voter_is_demoted_only_if_the_others_keep_a_quorum(
     others: tuple[bool, ...], voters_min: int, is_allowed: bool
 ) -> None:
     health = {str(number): AutopilotHealth(is_healthy, 0.0) for number, is_healthy in enumerate((True, *others))}
-    servers = [ServerFacts(node_id, is_voter=True, is_alive=True) for node_id in health]
+    servers = [ServerInputs(node_id, is_voter=True, is_alive=True) for node_id in health]
     assert may_demote("0", servers, health, voters_min) is is_allowed
 
 

@@ -9,7 +9,7 @@ import trio
 
 from agent.credentials import resolver
 from agent.credentials.files import FILE_BYTES_MAX, read_confined
-from agent.credentials.resolver import Surroundings
+from agent.credentials.resolver import ResolverContext
 from agent.credentials.store import Credentials
 from mesh.errors import ConfigError
 from mesh.traffic.credentials import Credential, CredentialRef
@@ -55,7 +55,7 @@ async def test_the_last_good_pair_stays_while_files_are_replaced_and_expiry_is_r
 ):
     monkeypatch.setattr(resolver, "FILE_READ_S_MAX", math.inf)  # the clock jumps while a thread reads
     now = [NOW_S]
-    store = Credentials(Surroundings(None, "n1", str, lambda: [str(folder)], random.Random(1)), lambda: now[0])
+    store = Credentials(ResolverContext(None, "n1", str, lambda: [str(folder)], random.Random(1)), lambda: now[0])
     ref = CredentialRef("files", certificate_file=f"{folder}/tls.crt", key_file=f"{folder}/tls.key")
     changes = []
     store.subscribe(changes.append)

@@ -21,7 +21,7 @@ from agent.dataplane.telemetry.access_log import AccessLogs
 from agent.dataplane.telemetry.log_files import QUEUED_BYTES_MAX, LineFile
 from agent.dataplane.telemetry.otlp import BATCHES_MAX, LogEntry, OtlpSender, encode_logs
 from mesh.errors import ConfigError
-from mesh.proxy.access_log.record import Surroundings
+from mesh.proxy.access_log.record import LogContext
 from mesh.proxy.sidecar_config import AccessLogConfig, SourceRule
 
 TIMEOUT_S = 10.0
@@ -387,7 +387,7 @@ def test_entries_are_dropped_when_a_collector_is_too_slow(monkeypatch):
 
 
 def test_logs_share_files_and_an_abandoned_configuration_leaves_nothing(tmp_path):
-    logs = AccessLogs(time.monotonic, Surroundings())
+    logs = AccessLogs(time.monotonic, LogContext())
     text, other = AccessLogConfig(str(tmp_path / "a"), "x"), AccessLogConfig(str(tmp_path / "a"), "y")
     logs.commit(logs.prepare([text, other, AccessLogConfig()], otlp_endpoint=""))
     first = logs.get(text)

@@ -24,11 +24,11 @@ from mesh.model.catalog import Node, Proxy, Service, Upstream
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.peering import exports_by_peer
 from mesh.proxy.sidecar_config import WorkerConfig
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.terminating import LinkFacts, links_of, render_link
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.terminating import LinkInputs, links_of, render_link
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.state.validation import intentions_of
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
@@ -141,10 +141,10 @@ def of_sidecar(config, entries):
     rules = tuple(rule for entry in entries if entry.kind == "service-intentions" for rule in intentions_of(entry))
     proxy = with_defaults(Proxy("web", upstreams=(Upstream("api", local_bind_port=9191),)), config)
     chain = compile_chain("api", config, datacenter="dc1")
-    upstreams = {"api": UpstreamFacts(chain, {name: sidecars(name) for name in ("api", "other", "third")})}
+    upstreams = {"api": UpstreamInputs(chain, {name: sidecars(name) for name in ("api", "other", "third")})}
     own = Service("web-proxy", "web-proxy", kind="connect-proxy", port=21000, proxy=proxy)
     web = facts(config=config, service=own, upstreams=upstreams, intentions=rules)
-    links = [LinkFacts(link, web, instances(link.service), credential) for link in links_of("out", config, ())]
+    links = [LinkInputs(link, web, instances(link.service), credential) for link in links_of("out", config, ())]
     return (
         render(web),
         options_for(proxy, WorkerConfig(0), web.service_defaults),
@@ -166,7 +166,7 @@ def rendered(changed):
         return of_sidecar(config, entries)
     kind, name = ("ingress-gateway", "ingress") if changed.kind == "ingress-gateway" else ("api-gateway", "edge")
     gateway = facts(config=config, service=as_proxy(Service(name, name, kind=kind), config))
-    inputs = GatewayFacts(gateway, sidecars, credential, named_leaf=Credential("named", "key"))
+    inputs = GatewayInputs(gateway, sidecars, credential, named_leaf=Credential("named", "key"))
     return GatewayRenderer("dc1").render(inputs)[:4]
 
 

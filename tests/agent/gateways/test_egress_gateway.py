@@ -16,8 +16,8 @@ from mesh.model.catalog import Node, Service
 from mesh.model.command import IntentionUpsert, Register
 from mesh.model.intention import Intention
 from mesh.model.query import ReadOptions
-from mesh.proxyconfig.facts import HostFacts
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.facts import HostInputs
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.gateway_waiting import without_waiting
 from mesh.traffic.credentials import Credential
 from tests.agent.sidecars.sidecar_facts import facts
@@ -39,8 +39,8 @@ def rendered(*manifests, intentions=(), default_allow=True, settings=None):
     config = Stored(*manifests).config
     service = as_proxy(Service("out", "out", "api-gateway", meta=SELECTOR), config)
     service = replace(service, proxy=replace(service.proxy, config=settings or {}))
-    own = facts(service=service, config=config, upstreams={}, host=HostFacts("dc1", "10.0.0.1", default_allow))
-    given = GatewayFacts(own, lambda _: (), lambda _: Credential(), intentions=tuple(intentions))
+    own = facts(service=service, config=config, upstreams={}, host=HostInputs("dc1", "10.0.0.1", default_allow))
+    given = GatewayInputs(own, lambda _: (), lambda _: Credential(), intentions=tuple(intentions))
     return GatewayRenderer("dc1").render(given).config
 
 

@@ -15,8 +15,8 @@ from mesh.gateways.model import Gateway, Status
 from mesh.gateways.status import gateway_status, problems_of
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Service
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
 from mesh.traffic.sources import Source
 from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, entries_of, secret
@@ -61,8 +61,10 @@ def test_a_host_name_that_no_certificate_has_is_reported(hostname, warnings):
     https = listener("https", 443, "HTTPS", hostname=hostname, tls={"certificateRefs": [{"name": "shop"}]})
     config = Cluster(gateway(https), *entries_of(secret())).config
     service = as_proxy(Service("edge", "edge", kind="api-gateway"), config)
-    own = SidecarFacts(HostFacts("dc1", "127.0.0.1", default_allow=True), service, 0, CaRoots(), "", "", (), config, {})
-    rendered = GatewayRenderer("dc1").render(GatewayFacts(own, lambda _: (), lambda _: Credential(CHAIN, KEY_PEM)))
+    own = SidecarInputs(
+        HostInputs("dc1", "127.0.0.1", default_allow=True), service, 0, CaRoots(), "", "", (), config, {}
+    )
+    rendered = GatewayRenderer("dc1").render(GatewayInputs(own, lambda _: (), lambda _: Credential(CHAIN, KEY_PEM)))
     assert [f"no certificate has the name {hostname}" in one for one in rendered.warnings] == [True] * warnings
 
 

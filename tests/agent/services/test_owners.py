@@ -8,7 +8,7 @@ from agent.ca.leaves import LeafManager
 from agent.definitions import service_definition
 from agent.services.local_state import LocalState
 from agent.services.owners import ProxyOwners
-from agent.sidecars import HostFacts, SidecarManager, Tracing
+from agent.sidecars import HostInputs, SidecarManager, Tracing
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
@@ -259,7 +259,7 @@ async def managed(agent, nursery):
         backend=backend,
         supervisor=agent.plane,
         runtime=clock,
-        host=HostFacts("dc1", "0.0.0.0", default_allow=True),
+        host=HostInputs("dc1", "0.0.0.0", default_allow=True),
         tracing=Tracing(),
         external=agent.external,
     )

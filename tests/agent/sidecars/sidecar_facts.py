@@ -5,8 +5,8 @@ from msgspec.structs import replace
 from mesh.ca import authority
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.traffic.chain import compile_chain
 from tests.support.credentials.certificates import NOW_S, new_root
 from tests.support.resources.effective import effective
@@ -18,13 +18,13 @@ PROXY = Service(
     "web-sidecar-proxy", "web-sidecar-proxy", kind="connect-proxy", port=21000,
     proxy=Proxy(destination_service_name="web", upstreams=(Upstream("api", local_bind_port=9191),)),
 )  # fmt: skip
-HOST = HostFacts("dc1", "0.0.0.0", default_allow=False)
+HOST = HostInputs("dc1", "0.0.0.0", default_allow=False)
 
 
 def facts(entries=None, **changes):
     values = {
         "host": HOST, "service": PROXY, "application_port": 8080, "roots": ROOTS,
         "certificate_chain_pem": "certificate", "private_key_pem": "key",
-        "intentions": (), "config": effective(entries or {}), "upstreams": {"api": UpstreamFacts(API)},
+        "intentions": (), "config": effective(entries or {}), "upstreams": {"api": UpstreamInputs(API)},
     }  # fmt: skip
-    return SidecarFacts(**{**values, **changes})
+    return SidecarInputs(**{**values, **changes})

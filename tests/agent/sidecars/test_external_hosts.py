@@ -22,7 +22,7 @@ from mesh.proxy.sidecar_config import OriginatedTls
 from mesh.proxyconfig.directory import MeshServices
 from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.proxyconfig.validation import check_outbound
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import compile_chain
@@ -70,7 +70,7 @@ def listeners(*manifests, calls=(), credentials=None, namespace="default", cache
     config, service = effective({}, entries(*manifests)), replace(SIDECAR, meta={"namespace": namespace})
     labels = [host.label for host in egress_of(service, config, calls).dialable(config.resources)]
     upstreams = {
-        one: UpstreamFacts(compile_chain(one, config.seen_from(namespace), datacenter="dc1")) for one in labels
+        one: UpstreamInputs(compile_chain(one, config.seen_from(namespace), datacenter="dc1")) for one in labels
     }
     known |= {"service": service, "config": config, "upstreams": upstreams, "calls": calls}
     outbound = render(facts(credentials=credentials or {}, **known), None, cache).config.outbound
@@ -329,7 +329,7 @@ def claiming(*manifests, tagged="", destination=(), caller=None):
         rows = (ServiceHealth(Node("n1", "10.0.0.1"), own, ()),)
     virtual = VirtualIp("team", "240.0.0.1", ("10.96.0.1",)), VirtualIp("api", "240.0.0.2", ("10.96.0.2",))
     upstreams = {
-        name: UpstreamFacts(compile_chain(name, config, datacenter="dc1"), {name: rows if name == "team" else ()})
+        name: UpstreamInputs(compile_chain(name, config, datacenter="dc1"), {name: rows if name == "team" else ()})
         for name in ("team", "api")
     }
     service = replace(SIDECAR, meta=caller or {})

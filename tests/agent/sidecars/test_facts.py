@@ -6,7 +6,7 @@ import trio
 import trio.testing
 
 from agent.sidecars.chains import READ_AT_ONCE
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from mesh.errors import NoLeader
 from mesh.model.catalog import Node, Service
 from mesh.model.command import EntriesApply, Register
@@ -32,25 +32,25 @@ def register(port):
 
 async def test_queries_use_callbacks_instead_of_tasks_where_the_backend_supports_them(autojump_clock, nursery):
     backend, news = NearBackend(), []
-    facts = ClusterFacts(
+    inputs = ClusterInputs(
         backend, "dc1", random.Random(1), on_news=lambda query, _: news.append(query.service), on_entries=print
     )
     query, other = (ListServiceHealth(name, connect=False) for name in ("web", "api"))
-    nursery.start_soon(facts.run)
+    nursery.start_soon(inputs.run)
     await trio.testing.wait_all_tasks_blocked()
     idle = trio.lowlevel.current_statistics().tasks_living
-    facts.follow("sidecar", (query, other))
+    inputs.follow("sidecar", (query, other))
     await trio.testing.wait_all_tasks_blocked()
-    assert (sorted(news), facts.complete) == (["api", "web"], True)
+    assert (sorted(news), inputs.complete) == (["api", "web"], True)
     assert trio.lowlevel.current_statistics().tasks_living == idle
     await backend.apply(register(80))
     await trio.testing.wait_all_tasks_blocked()
-    assert [row.service.port for row in facts.value(query, ())] == [80]
+    assert [row.service.port for row in inputs.value(query, ())] == [80]
     assert len(news) == 3  # `api` has none
     backend.failure = NoLeader("No cluster leader")
     await trio.testing.wait_all_tasks_blocked()
     assert trio.lowlevel.current_statistics().tasks_living > idle  # it has to ask until the state is there again
-    facts.follow("sidecar", ())
+    inputs.follow("sidecar", ())
     await trio.testing.wait_all_tasks_blocked()
     assert trio.lowlevel.current_statistics().tasks_living == idle
     assert len(backend.registry) == 0
@@ -60,18 +60,18 @@ async def test_reading_thousands_of_resources_does_not_block_other_tasks(nursery
     backend, is_known = NearBackend(), trio.Event()
 
     def heard(_outdated) -> None:
-        if len(facts.chains.config.resources) == READ_AT_ONCE + 1:
-            assert facts.has_entries
+        if len(inputs.chains.config.resources) == READ_AT_ONCE + 1:
+            assert inputs.has_entries
             is_known.set()
         else:
-            assert not facts.chains.config.resources
+            assert not inputs.chains.config.resources
 
-    facts = ClusterFacts(backend, "dc1", random.Random(1), on_news=lambda *_: None, on_entries=heard)
+    inputs = ClusterInputs(backend, "dc1", random.Random(1), on_news=lambda *_: None, on_entries=heard)
     spec = {"http": [{"redirect": {"uri": "/x"}}]}
     names = [f"shop-{number}" for number in range(READ_AT_ONCE + 1)]
     documents = [entry_of(Document("VirtualService", name, spec={"hosts": [name], **spec})) for name in names]
     await backend.apply(EntriesApply(tuple(documents)))
-    facts.follow_entries(wanted=True)
-    nursery.start_soon(facts.run)
+    inputs.follow_entries(wanted=True)
+    nursery.start_soon(inputs.run)
     with trio.fail_after(60):
         await is_known.wait()

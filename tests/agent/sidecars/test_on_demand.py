@@ -7,7 +7,7 @@ from agent.workers.usage import IDLE_S, ServiceUsage
 from mesh.model.catalog import AddressedService, Node, ServiceAddress, ServiceAddresses, TransparentProxy
 from mesh.model.command import ConfigEntrySet, Register, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import PRELOAD_SERVICES, VirtualListeners
 from tests.support.sidecars.managed_sidecars import (
     API_UPSTREAM,
@@ -114,8 +114,8 @@ async def test_a_restarted_agent_sends_nothing_before_its_workers_have_reported(
 
 def test_a_service_with_invalid_entries_keeps_its_addresses_in_the_mesh():
     row = AddressedService("api", "240.0.0.1", (), ServiceAddresses(("10.96.0.7",), (("10.0.0.1", 80),)))
-    here = Surroundings("dc1", "example.consul", None)
-    listeners = VirtualListeners().render([row], {"api": UpstreamFacts(None)}, (), {}, here, {}, [])
+    here = CallerContext("dc1", "example.consul", None)
+    listeners = VirtualListeners().render([row], {"api": UpstreamInputs(None)}, (), {}, here, {}, [])
     assert [(one.bind_address, one.aliases, one.on_demand, one.target.endpoints) for one in listeners] == [
         ("240.0.0.1", ("10.96.0.7",), False, ()),
         ("10.0.0.1", (), False, ()),

@@ -7,7 +7,7 @@ from agent.definitions.resources import read_resources
 from mesh.model.catalog import Upstream
 from mesh.model.intention import Intention
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.traffic.chain import compile_chain
 from tests.agent.sidecars.sidecar_facts import PROXY, facts
 from tests.support.resources.effective import effective
@@ -41,7 +41,7 @@ def outbound(text: str, *, mode: str = "", service_port: int = 0, calls=()):
     upstream = Upstream("payments.example", local_bind_port=9191, config={"service_port": service_port})
     proxy = replace(PROXY.proxy, upstreams=(upstream,), mode=mode)
     chain = compile_chain("payments.example", config, datacenter="dc1")
-    upstreams = {"payments.example": UpstreamFacts(chain)}
+    upstreams = {"payments.example": UpstreamInputs(chain)}
     known = facts(service=replace(PROXY, proxy=proxy), config=config, upstreams=upstreams, calls=calls)
     return render(known).config.outbound
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agent.ca.leaves import LeafManager
 from agent.dataplane.tls import contexts
-from agent.sidecars import HostFacts, SidecarManager, Tracing
+from agent.sidecars import HostInputs, SidecarManager, Tracing
 from agent.system.runtime import Runtime
 from agent.workers.supervisor import WorkerSupervisor
 from mesh.model.catalog import Node, Service
@@ -49,7 +49,7 @@ async def test_traffic_between_two_services_and_a_deny_with_a_real_worker(tmp_pa
     leaves = LeafManager(backend=backend, runtime=runtime, datacenter="dc1", data_dir=tmp_path)
     manager = SidecarManager(
         services=Services(api, api_proxy, web_proxy), leaves=leaves, backend=backend, supervisor=supervisor,
-        runtime=runtime, host=HostFacts("dc1", address, default_allow=True), tracing=Tracing(),
+        runtime=runtime, host=HostInputs("dc1", address, default_allow=True), tracing=Tracing(),
     )  # fmt: skip
     await backend.apply(Register(Node("n", address), api_proxy, ()))
 

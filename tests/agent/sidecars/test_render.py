@@ -30,7 +30,7 @@ from mesh.proxyconfig.endpoints import _filterable
 from mesh.proxyconfig.facts import ExposedCheck
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.proxyconfig.validation import check
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
@@ -78,7 +78,7 @@ def test_entries_apply_to_every_spelling_of_a_service():
         )
     )
     proxy = Proxy("API", upstreams=(Upstream("API", local_bind_port=9191),))
-    upstreams = {"API": UpstreamFacts(compile_chain("API", entries, datacenter="dc1"))}
+    upstreams = {"API": UpstreamInputs(compile_chain("API", entries, datacenter="dc1"))}
     service = replace(PROXY, proxy=with_defaults(proxy, entries))
     config = render(facts(service=service, entries=entries, upstreams=upstreams)).config
     assert (config.inbound.protocol, config.inbound.connections_max) == ("http", 7)
@@ -117,7 +117,7 @@ def test_endpoints_prefer_the_services_address_to_the_nodes_and_need_one_of_them
             ("4", "", "", 4),
         )
     )
-    config = render(facts(upstreams={"api": UpstreamFacts(API, {"api": rows})})).config
+    config = render(facts(upstreams={"api": UpstreamInputs(API, {"api": rows})})).config
     assert [(one.id, one.address, one.port) for one in config.outbound[0].target.endpoints] == [
         ("n/1", "10.0.0.1", 1),
         ("n/2", "10.0.0.2", 2),
@@ -138,7 +138,7 @@ def test_an_invalid_catalog_row_affects_no_other_row():
             ("n", "good", "localhost", 2),
         )
     )
-    rendered = render(facts(upstreams={"api": UpstreamFacts(API, {"api": rows})}))
+    rendered = render(facts(upstreams={"api": UpstreamInputs(API, {"api": rows})}))
     endpoints = rendered.config.outbound[0].target.endpoints
     assert [(one.id, one.address) for one in endpoints] == [("a/b/c", "10.0.0.2"), ("n/good", "127.0.0.1")]
     assert rendered.warnings == (
@@ -159,7 +159,7 @@ def test_instances_whose_checks_warn_are_used_by_their_weight_unless_a_subset_wa
 
     def usable(resolver):
         chain = compile_chain("api", entry_of("service-resolver", "api", resolver), datacenter="dc1")
-        config = render(facts(upstreams={"api": UpstreamFacts(chain, {"api": rows})})).config
+        config = render(facts(upstreams={"api": UpstreamInputs(chain, {"api": rows})})).config
         return [(one.id, one.weight) for one in config.outbound[0].target.endpoints if one.healthy]
 
     assert usable({}) == [("n/passing-0", 10), ("n/warning-3", 3)]
@@ -173,7 +173,7 @@ def test_round_robin_is_the_default_unless_a_resolver_overrides_it(balancer, kin
     """One that fails at once, as its application is down, is always the least busy one."""
     entry = entry_of("service-resolver", "api", {"LoadBalancer": balancer} if balancer else {})
     chain = compile_chain("api", entry, datacenter="dc1")
-    balancing = render(facts(upstreams={"api": UpstreamFacts(chain)})).config.outbound[0].target.load_balancing
+    balancing = render(facts(upstreams={"api": UpstreamInputs(chain)})).config.outbound[0].target.load_balancing
     assert (balancing.kind, balancing.panic_threshold) == (kind, 0.0)
 
 
@@ -315,7 +315,7 @@ def test_localities_come_from_node_metadata():
         for name, meta in (("a", {"region": "eu", "zone": "1"}), ("b", {"region": "eu"}), ("c", {"zone": "1"}))
     )
     config = render(
-        facts(upstreams={"api": UpstreamFacts(API, {"api": rows})}, host=replace(HOST, locality="eu/1"))
+        facts(upstreams={"api": UpstreamInputs(API, {"api": rows})}, host=replace(HOST, locality="eu/1"))
     ).config
     assert config.locality == "eu/1"
     assert [one.locality for one in config.outbound[0].target.endpoints] == ["eu/1", "eu", ""]
@@ -385,7 +385,7 @@ def test_an_upstream_has_the_rate_limit_of_its_registration():
 
 def test_an_upstream_redirected_to_an_unknown_datacenter_has_no_endpoints_and_a_warning():
     redirect = entry_of("service-resolver", "api", {"Redirect": {"Datacenter": "dc2"}})
-    rendered = render(facts(upstreams={"api": UpstreamFacts(compile_chain("api", redirect, datacenter="dc1"))}))
+    rendered = render(facts(upstreams={"api": UpstreamInputs(compile_chain("api", redirect, datacenter="dc1"))}))
     assert rendered.config.outbound[0].target.endpoints == ()
     assert "api in dc2 is unreachable" in rendered.warnings[0]
 
@@ -453,7 +453,7 @@ async def test_a_config_entry_is_either_rejected_or_served(kind):
         entries = {(http.kind, http.name): http, (kind, name): entry}
         proxy = replace(PROXY.proxy, destination_service_name="api")
         service = replace(PROXY, proxy=with_defaults(proxy, entries))
-        upstreams = {"api": UpstreamFacts(compile_chain("api", entries, datacenter="dc1"))}
+        upstreams = {"api": UpstreamInputs(compile_chain("api", entries, datacenter="dc1"))}
         check(WorkerConfig(0, (render(facts(service=service, entries=entries, upstreams=upstreams)).config,)))
     assert accepted
 

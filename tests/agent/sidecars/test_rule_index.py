@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from agent.sidecars.facts import ClusterFacts
+from agent.sidecars.facts import ClusterInputs
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.sidecars.rule_index import COMPLETE_S, RuleIndex
@@ -39,18 +39,18 @@ async def server(kind, *actions):
 
 async def action_after_start(backend, path, *, later=None, queries=(INTENTIONS, REMOTE_CLUSTERS)):
     """Run an agent's queries, and return the intention that its sidecar gets, if any. `later` is called halfway."""
-    facts = ClusterFacts(
+    inputs = ClusterInputs(
         backend, "dc1", random.Random(1), on_news=lambda *_: None, on_entries=print, rule_index=RuleIndex(path)
     )
-    facts.follow("api-sidecar", queries)
+    inputs.follow("api-sidecar", queries)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(facts.run)
+        nursery.start_soon(inputs.run)
         await trio.sleep(2 * COMPLETE_S)
         if later is not None:
             await later()
         await trio.sleep(2 * COMPLETE_S)
         nursery.cancel_scope.cancel()
-    return next((intention.action for intention in facts.value(INTENTIONS, ()) if facts.complete), None)
+    return next((intention.action for intention in inputs.value(INTENTIONS, ()) if inputs.complete), None)
 
 
 def rule(backend, action):

@@ -8,7 +8,7 @@ from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.kubernetes_services import STILL_SERVING
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from tests.agent.sidecars.sidecar_facts import API, facts
 
 READINESS = {"ready": ("passing", ""), "terminating": ("critical", STILL_SERVING), "unready": ("critical", "not ready")}
@@ -32,5 +32,5 @@ def sidecar(state, *node_checks):
     ],
 )
 def test_a_terminating_pod_gets_calls_only_while_no_other_instance_is_healthy(rows, called):
-    (listener,) = render(facts(upstreams={"api": UpstreamFacts(API, {"api": tuple(rows)})})).config.outbound
+    (listener,) = render(facts(upstreams={"api": UpstreamInputs(API, {"api": tuple(rows)})})).config.outbound
     assert [one.id for one in listener.target.endpoints if one.healthy] == called

@@ -10,7 +10,7 @@ from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServicePort
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import MODE_KEY, Intention
-from mesh.proxyconfig.upstreams import Surroundings, UpstreamFacts
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import SERVICES_MAX, VirtualListeners, virtual_services
 from mesh.subscriptions.topics import sidecar_row
 from mesh.traffic.chain import compile_chain
@@ -18,7 +18,7 @@ from mesh.traffic.effective import traffic_config
 from tests.support.resources.effective import effective
 
 API, DB = VirtualIp("api", "240.0.0.1"), VirtualIp("db", "240.0.0.2")
-HERE = Surroundings("dc1", "td", None)
+HERE = CallerContext("dc1", "td", None)
 
 
 @pytest.mark.parametrize(
@@ -50,15 +50,15 @@ def instance(name, number, *, directly=False, status="passing", **fields):
 
 def listeners(*services, rows=(), entries=None, declared=(), former=None, warnings=None):
     entries = entries or {}
-    facts = {
-        one.service: UpstreamFacts(
+    inputs = {
+        one.service: UpstreamInputs(
             compile_chain(one.service, entries, datacenter="dc1"),
             {one.service: tuple(row for row in rows if row.service.proxy.destination_service_name == one.service)},
         )
         for one in services
     }
     stored = traffic_config(entries).entries
-    return list(VirtualListeners().render(services, facts, declared, stored, HERE, former or {}, warnings or []))
+    return list(VirtualListeners().render(services, inputs, declared, stored, HERE, former or {}, warnings or []))
 
 
 def test_a_virtual_service_is_rendered_like_a_declared_upstream():
@@ -104,10 +104,10 @@ def test_an_indirect_port_has_no_listener_at_the_instances_address():
 
 def test_a_service_with_invalid_entries_keeps_its_previous_configuration():
     (former,) = listeners(API)
-    facts = {"api": UpstreamFacts(None)}
-    served = VirtualListeners().render((API,), facts, (), {}, HERE, {"240.0.0.1": former}, [])
+    inputs = {"api": UpstreamInputs(None)}
+    served = VirtualListeners().render((API,), inputs, (), {}, HERE, {"240.0.0.1": former}, [])
     assert list(served) == [former]
-    assert list(VirtualListeners().render((API,), facts, (), {}, HERE, {}, [])) == []
+    assert list(VirtualListeners().render((API,), inputs, (), {}, HERE, {}, [])) == []
 
 
 def test_the_limit_on_virtual_services_is_reported():
@@ -120,15 +120,15 @@ def test_the_limit_on_virtual_services_is_reported():
 
 def test_only_changed_services_are_rendered_again():
     virtual, entries = VirtualListeners(), {}
-    api = UpstreamFacts(compile_chain("api", entries, datacenter="dc1"), {"api": (instance("api", 1),)})
-    db = UpstreamFacts(compile_chain("db", entries, datacenter="dc1"), {"db": (instance("db", 1, directly=True),)})
+    api = UpstreamInputs(compile_chain("api", entries, datacenter="dc1"), {"api": (instance("api", 1),)})
+    db = UpstreamInputs(compile_chain("db", entries, datacenter="dc1"), {"db": (instance("db", 1, directly=True),)})
 
     def render(services=(API, DB), **upstreams):
         return list(virtual.render(services, upstreams, (), entries, HERE, {}, []))
 
     first = render(api=api, db=db)
     assert all(map(operator.is_, render(api=api, db=db), first))
-    changed = UpstreamFacts(db.chain, {"db": (instance("db", 1, directly=True), instance("db", 2))})
+    changed = UpstreamInputs(db.chain, {"db": (instance("db", 1, directly=True), instance("db", 2))})
     second = render(api=api, db=changed)
     assert second[0] is first[0]
     assert [len(one.target.endpoints) for one in second] == [1, 2, 1]
@@ -155,7 +155,7 @@ def test_all_ports_of_a_service_are_served_at_all_its_addresses_also_while_its_e
     rows = {"api": (replace(row, service=replace(row.service, proxy=proxy)),)}
     virtual = VirtualListeners()
     for chain in (compile_chain("api", {}, datacenter="dc1"), None):
-        found = list(virtual.render((API,), {"api": UpstreamFacts(chain, rows)}, (), {}, HERE, {}, []))
+        found = list(virtual.render((API,), {"api": UpstreamInputs(chain, rows)}, (), {}, HERE, {}, []))
         shown = [(one.bind_port, one.target.port_name, len(one.target.endpoints)) for one in found]
         assert shown == [(0, "", 0), (5432, "", 1), (5433, "admin", 1)]
         assert {one.aliases for one in found} == {("10.96.0.1",)}

@@ -15,7 +15,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from agent.acl.resolver import ServerResolver
-from agent.credentials.resolver import Surroundings
+from agent.credentials.resolver import ResolverContext
 from agent.credentials.store import Credentials
 from agent.definitions import service_definition
 from agent.host.proxy_monitor import ProxyMonitor
@@ -103,8 +103,8 @@ class Agent:
         judge = AuthorizerLookup(ServerResolver(store, "dc1", ClusterTime(float), unknown_to_the_leader), Usage())
         self.state = LocalState("node-1", Runtime(seed=1), data_dir=None)
         self.external = ExternalProxies(ProxyOwners(self.state, None))
-        surroundings = Surroundings(None, "node-1", self.state.token_of, lambda: [str(folder)], random.Random(1))
-        self.credentials = Credentials(surroundings, float)
+        context = ResolverContext(None, "node-1", self.state.token_of, lambda: [str(folder)], random.Random(1))
+        self.credentials = Credentials(context, float)
         self.monitor = ProxyMonitor(self.state, self.external, lambda _proxy: None)
         self._store, self._requests, self._data_dir, self._nursery = store, OpenRequests(judge), data_dir, nursery
         self.start_server()

@@ -10,8 +10,8 @@ from mesh.model.check import Check, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import OriginatedTls
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.terminating import LinkFacts, RenderedLink, links_of, render_link
-from mesh.proxyconfig.upstreams import UpstreamFacts
+from mesh.proxyconfig.terminating import LinkInputs, RenderedLink, links_of, render_link
+from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
 from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
@@ -60,7 +60,7 @@ def test_a_policy_for_some_instances_applies_to_their_subset_and_closes_the_othe
     cluster.config = effective(cluster.config.entries, [one.entry for one in read(policy).accepted])
     (found,) = links_of("out", cluster.config, ())
     rows = [row("10.1.0.1"), row("10.1.0.2", version="2")]
-    link = render_link(LinkFacts(found, facts(cluster, GATEWAY), rows, lambda _reference: Credential()))
+    link = render_link(LinkInputs(found, facts(cluster, GATEWAY), rows, lambda _reference: Credential()))
 
     (chain,) = link.chains
     assert (chain.name, [one.name for one in chain.intentions[0].policies]) == ("v2.db", ["no"])
@@ -86,7 +86,7 @@ def test_an_unusable_ca_file_never_leads_to_plaintext() -> None:
 
 def test_a_transparent_caller_requests_the_destination_address_that_it_dialed() -> None:
     cluster = Cluster(DESTINATION)
-    known = UpstreamFacts(
+    known = UpstreamInputs(
         compile_chain("db", cluster.config, datacenter="dc1"), {"db": (ServiceHealth(NODE, GATEWAY, ()),)}
     )
     caller = Service("p", "p", kind="connect-proxy", port=21000, proxy=Proxy("web", mode="transparent"))
@@ -102,7 +102,7 @@ def test_a_transparent_caller_requests_the_destination_address_that_it_dialed() 
 def test_a_caller_names_the_subset_or_the_failover_service_to_the_gateway() -> None:
     cluster = Cluster(SUBSETS | {"DefaultSubset": "v2", "Failover": {"*": {"Service": "spare"}}})
     rows = (ServiceHealth(NODE, GATEWAY, ()),)
-    known = UpstreamFacts(compile_chain("db", cluster.config, datacenter="dc1"), {"db": rows, "spare": rows})
+    known = UpstreamInputs(compile_chain("db", cluster.config, datacenter="dc1"), {"db": rows, "spare": rows})
     caller = replace(GATEWAY, kind="connect-proxy", proxy=Proxy("web", upstreams=(Upstream("db", local_bind_port=1),)))
     (listener,) = render(facts(cluster, caller, upstreams={"db": known})).config.outbound
     names = [(one.priority, one.server_name or listener.target.sni) for one in listener.target.endpoints]

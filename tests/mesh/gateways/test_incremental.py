@@ -7,8 +7,8 @@ from mesh.model.ca import CaRoots
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
 from tests.support.gateways.gateway_api import Cluster, gateway, route, to
 
@@ -57,9 +57,9 @@ def test_the_rendered_gateway_equals_a_fresh_one():
 
     def rendered(by):
         config = cluster.config
-        host, service = HostFacts("dc1", "127.0.0.1", default_allow=True), as_proxy(EDGE, config)
-        own = SidecarFacts(host, service, 0, CaRoots(), "", "", (), config, {})
-        return by.render(GatewayFacts(own, instances.__getitem__, lambda _reference: Credential())).config
+        host, service = HostInputs("dc1", "127.0.0.1", default_allow=True), as_proxy(EDGE, config)
+        own = SidecarInputs(host, service, 0, CaRoots(), "", "", (), config, {})
+        return by.render(GatewayInputs(own, instances.__getitem__, lambda _reference: Credential())).config
 
     endpoints = 0
     for number in range(120):

@@ -11,9 +11,9 @@ from mesh.proxy.resources import difference, merged
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.proxy.sni_index import PASSES_MAX, LoopGuard, SniIndex
 from mesh.proxyconfig.chain_validation import servable_chain
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import as_proxy
-from mesh.proxyconfig.mesh_gateway import MeshGatewayFacts, MeshGatewayRenderer
+from mesh.proxyconfig.mesh_gateway import MeshGatewayInputs, MeshGatewayRenderer
 from mesh.proxyconfig.server_names import instance_server_name
 from mesh.wire import encode
 from tests.support.gateways.consul_gateways import Cluster
@@ -38,15 +38,15 @@ class Gateway:
     def __init__(self, *entries: object, service: Service = GATEWAY, **config: object) -> None:
         effective = Cluster(*entries).config
         service = as_proxy(replace(service, proxy=Proxy(config=config, authorized=True)), effective)
-        host, roots = HostFacts("dc1", "10.0.0.1", default_allow=False), CaRoots(trust_domain="td.consul")
+        host, roots = HostInputs("dc1", "10.0.0.1", default_allow=False), CaRoots(trust_domain="td.consul")
         own = (ServiceHealth(NODE, service, ()),)
-        self._own = SidecarFacts(host, service, 0, roots, "chain", "key", (), effective, {}, mesh_gateways=own)
+        self._own = SidecarInputs(host, service, 0, roots, "chain", "key", (), effective, {}, mesh_gateways=own)
         self._renderer, self._index = MeshGatewayRenderer(), SniIndex()
         self.warnings: list[str] = []
 
     def render(self, *remotes: RemoteCluster, nodes: tuple[Node, ...] = (NODE,), **services) -> SidecarConfig:
         servers = GatewayAddress("10.0.0.2", 8503), GatewayAddress("10.0.0.3", 8503, healthy=False)
-        facts = MeshGatewayFacts(self._own, services, remotes, nodes, servers, {"east": [GatewayAddress("e.test", 1)]})
+        facts = MeshGatewayInputs(self._own, services, remotes, nodes, servers, {"east": [GatewayAddress("e.test", 1)]})
         config = self._renderer.render(facts, None, self.warnings)
         (chain,) = config.gateway[0].chains
         assert not servable_chain(chain, config, 8443).problems

@@ -14,8 +14,8 @@ from mesh.model.private_keys import without_private_key
 from mesh.proxy.resources import difference, merged
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.proxyconfig.chain_validation import servable_chain
-from mesh.proxyconfig.facts import HostFacts, SidecarFacts
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.resources.names import home_of
 from mesh.traffic.credentials import Credential
 from mesh.wire import Codec
@@ -26,7 +26,7 @@ from tests.support.gateways.random_gateways import NAMESPACES, SERVICES, RandomM
 
 APIS = ("consul", "gateway-api", "istio")
 CHANGES = Codec(ConfigChange)
-HOST = HostFacts("dc1", "127.0.0.1", default_allow=True)
+HOST = HostInputs("dc1", "127.0.0.1", default_allow=True)
 INSTANCES = (
     Service("edge", "edge", kind="api-gateway"),
     Service("edge", "edge", kind="ingress-gateway", meta=SELECTOR),
@@ -83,8 +83,8 @@ class Agent:
         return self._renderers[number].needs(config, as_proxy(INSTANCES[number], config))
 
     def render(self, config, number):
-        own = SidecarFacts(HOST, as_proxy(INSTANCES[number], config), 0, CaRoots(), CHAIN, KEY_PEM, (), config, {})
-        facts = GatewayFacts(
+        own = SidecarInputs(HOST, as_proxy(INSTANCES[number], config), 0, CaRoots(), CHAIN, KEY_PEM, (), config, {})
+        facts = GatewayInputs(
             own,
             lambda name: self._catalog.sidecars.get(name, ()),
             lambda _reference: Credential(CHAIN, KEY_PEM, CHAIN),

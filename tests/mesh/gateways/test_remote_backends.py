@@ -5,7 +5,7 @@ import pytest
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.remotes import Origin, RemoteCluster
-from mesh.proxyconfig.gateway import GatewayFacts, GatewayRenderer, as_proxy
+from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
 from tests.agent.sidecars.sidecar_facts import ROOT, facts
 from tests.support.gateways import gateway_api
@@ -28,7 +28,7 @@ def addresses(config, kind="api-gateway"):
     """Return the addresses of each target that the gateway's only rule forwards to."""
     service = as_proxy(Service("edge", "edge", kind, port=1, proxy=Proxy()), config)
     own = facts(service=service, config=config, upstreams={}, remotes=REMOTES)
-    rendered = GatewayRenderer("dc1").render(GatewayFacts(own, instances, lambda _reference: Credential()))
+    rendered = GatewayRenderer("dc1").render(GatewayInputs(own, instances, lambda _reference: Credential()))
     assert (rendered.problems, rendered.warnings) == ((), ())
     (chain,) = rendered.config.gateway[0].chains
     targets = {one.name: [endpoint.address for endpoint in one.endpoints] for one in chain.targets}

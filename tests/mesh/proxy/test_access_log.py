@@ -22,13 +22,13 @@ from mesh.proxy.access_log.formats import (
     compile_text,
     compile_value,
 )
-from mesh.proxy.access_log.record import Surroundings
+from mesh.proxy.access_log.record import LogContext
 from mesh.proxy.access_log.usual import envoy_line
 from mesh.proxy.http_exchange import Exchange, Plan
 from mesh.proxy.route_matching import Route
 from mesh.traffic.route import Forward, Rule, WeightedTarget
 
-SURROUNDINGS = Surroundings("host-1", {"REGION": "eu"})
+SURROUNDINGS = LogContext("host-1", {"REGION": "eu"})
 OFFSET_S = 1_700_000_000.0
 NEAR = SimpleNamespace(
     local_address="127.0.0.1:9191", remote_address="10.1.2.3:5555", tls_version="TLSv1.3",

@@ -7,7 +7,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from agent.ca.leaves import LeafManager
-from agent.sidecars import HostFacts, SidecarManager, Tracing
+from agent.sidecars import HostInputs, SidecarManager, Tracing
 from mesh.errors import ConfigError, Refused, Unreachable
 from mesh.model.catalog import Node, Proxy, Service, Upstream, Weights
 from mesh.model.check import Check
@@ -120,7 +120,7 @@ class Agent:
             backend=backend,
             supervisor=self.worker,
             runtime=WallClock(NOW_S),
-            host=HostFacts("dc1", "0.0.0.0", default_allow=default_allow),
+            host=HostInputs("dc1", "0.0.0.0", default_allow=default_allow),
             tracing=Tracing(),
             **options,
         )

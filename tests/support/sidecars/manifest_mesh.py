@@ -19,7 +19,7 @@ from agent.ca.leaves import LeafManager
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables
 from agent.definitions.resources import read_resources
-from agent.sidecars import HostFacts, SidecarManager, Tracing
+from agent.sidecars import HostInputs, SidecarManager, Tracing
 from mesh.errors import ConfigError
 from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
 from mesh.model.command import Deregister, EntriesApply, Register
@@ -162,7 +162,7 @@ class ManifestMesh:
             backend=self.backend,
             supervisor=self.worker,
             runtime=self._clock,
-            host=HostFacts(self.datacenter, self.address, default_allow=True, locality=locality),
+            host=HostInputs(self.datacenter, self.address, default_allow=True, locality=locality),
             tracing=tracing,
         )
         self._nursery.start_soon(self.reactor.run)
