@@ -9,7 +9,7 @@ from mesh.errors import MeshError
 from mesh.model.check import ServiceHealth
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
 from mesh.model.query import FindAddress, ListServiceHealth, OrderByDistance, ResolvePreparedQuery, of_peer
-from mesh.model.steps import DatacentersQuery, Steps, elsewhere, yield_query
+from mesh.model.steps import DatacentersQuery, Steps, in_datacenter, yield_query
 from mesh.names import fold
 
 NEAR_AGENT, NEAR_ADDRESS = "_agent", "_ip"
@@ -100,7 +100,7 @@ def _fail_over(failover: Failover, instances: _Instances) -> Steps[tuple[list[Se
     for failovers, target in enumerate(order, start=1):
         steps = instances.find(target.peer)
         try:
-            rows = yield from (steps if target.peer else elsewhere(target.datacenter, steps))
+            rows = yield from (steps if target.peer else in_datacenter(target.datacenter, steps))
         except MeshError:
             continue  # unreachable or unknown: try the next target
         if rows:

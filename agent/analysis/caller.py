@@ -6,7 +6,7 @@ from agent.analysis.located import Located
 from mesh.model.check import ServiceHealth
 from mesh.model.workload_identity import declared_identity
 from mesh.names import ServiceRef, fold, qualified_name
-from mesh.resources.names import Labels, home_of, is_qualified, labels_of
+from mesh.resources.names import Labels, is_qualified, labels_of, meta_namespace
 
 
 class Caller(NamedTuple):
@@ -38,15 +38,15 @@ async def find_caller(text: str, located: Located) -> Caller:
     if name and suffix and not located.instances[text]:
         qualified = qualified_name(name, suffix)
         await located.read((name, qualified))
-        is_in_namespace = any(home_of((row.service.meta,)) == suffix for row in located.instances[name])
+        is_in_namespace = any(meta_namespace((row.service.meta,)) == suffix for row in located.instances[name])
         if not is_in_namespace and is_qualified(qualified, located.homes):
             service, namespace = qualified, suffix
         elif located.instances[name]:
             service, namespace = name, suffix
-    rows = tuple(row for row in located.instances[service] if namespace in ("", home_of((row.service.meta,))))
+    rows = tuple(row for row in located.instances[service] if namespace in ("", meta_namespace((row.service.meta,))))
     if not rows:
-        return Caller(service, namespace or home_of(()), ServiceRef(fold(service), fold(namespace)), ())
+        return Caller(service, namespace or meta_namespace(()), ServiceRef(fold(service), fold(namespace)), ())
     first, *others = (declared_identity(service, row.service.meta) for row in rows)
-    namespace = home_of((rows[0].service.meta,))
+    namespace = meta_namespace((rows[0].service.meta,))
     remark = f"for {rows[0].service.service_id} in {namespace}; other instances of {service} have other identities"
     return Caller(service, namespace, first, rows, remark if any(one != first for one in others) else "")

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.analysis.checks.finding import NAMES_MAX, Finding, config_finding
-from agent.analysis.located import homes_of
+from agent.analysis.located import namespaces_of
 from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
@@ -25,7 +25,7 @@ from mesh.model.query import IndexedResult, ListConfigEntries, ListNodeHealth, R
 from mesh.model.summary import summaries
 from mesh.names import fold
 from mesh.resources.istio.service_entry import label_of
-from mesh.resources.names import home_of
+from mesh.resources.names import meta_namespace
 from mesh.traffic.effective import Entries
 from mesh.traffic.external_hosts import is_external
 from mesh.traffic.gateways import external_services, gateway_links
@@ -68,7 +68,7 @@ class GatewayState:
         self.instances = tuple(row for row in rows if row.service.kind in EDGE_KINDS)
         self.backends = {name: tuple(found) for name, found in backends.items()}
         self.is_complete = not nodes.meta.is_less
-        self.config = configs.compile(self.stored, homes_of(self.backends))
+        self.config = configs.compile(self.stored, namespaces_of(self.backends))
         compiler.set_mesh_services(meshed)
         self.compiled = compiler.compile(self.config)
         self.statuses = self._statuses(now_s)
@@ -128,7 +128,9 @@ class GatewayState:
         is_redirected = ("service-resolver", fold(service.name)) in self.config.entries
         if declared_namespace(self.config.entries.get((DECLARING_KIND, fold(backend)))):
             return True
-        return is_redirected or any(fold(service.namespace) in ("", home_of((row.service.meta,))) for row in rows)
+        return is_redirected or any(
+            fold(service.namespace) in ("", meta_namespace((row.service.meta,))) for row in rows
+        )
 
     def _needs_no_sidecar(self, backend: str) -> bool:
         """Return whether a backend is the host of a ServiceEntry, or a service that is called at its own address."""

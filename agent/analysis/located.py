@@ -14,7 +14,7 @@ from mesh.model.destinations import is_local
 from mesh.model.query import ListServiceHealth, ReadOptions
 from mesh.names import ServiceRef, fold
 from mesh.proxyconfig.remote_endpoints import Remotes
-from mesh.resources.names import DEFAULT_NAMESPACE, Homes, qualified_homes, service_home, spellings
+from mesh.resources.names import DEFAULT_NAMESPACE, Namespaces, qualified_namespaces, service_namespace, spellings
 from mesh.traffic.external_hosts import is_external
 
 LOOKED_AT_MAX = 64  # services that one request looks up; on a client, each costs an RPC
@@ -55,11 +55,11 @@ class Located:
             result = await self._backend.read(MESH_GATEWAYS, ReadOptions())
             self.remotes, self.hides_gateways = Remotes(self.remotes.clusters, result.value), result.meta.is_less
 
-    async def read_named(self, services: Iterable[ServiceRef]) -> Homes:
+    async def read_named(self, services: Iterable[ServiceRef]) -> Namespaces:
         """Read the first few services that resources name. Return the namespaces of those with qualified names."""
         named = sorted({one for one in services if is_local(one.name) and not is_external(one.name)})[:LOOKED_AT_MAX]
         await self.read(name for one in named for name in spellings(one))
-        return qualified_homes(self.homes)
+        return qualified_namespaces(self.homes)
 
     async def read_registered(self, services: Iterable[str]) -> None:
         """Read the instances of services that are called without a sidecar."""
@@ -67,9 +67,9 @@ class Located:
             self.registered[service] = (await self._backend.read(ListServiceHealth(service), ReadOptions())).value
 
     @property
-    def homes(self) -> Homes:
+    def homes(self) -> Namespaces:
         """The namespaces of the services that have been read."""
-        return homes_of(self.instances)
+        return namespaces_of(self.instances)
 
 
 def in_namespace(name: str, home: str) -> str:
@@ -77,7 +77,9 @@ def in_namespace(name: str, home: str) -> str:
     return f"use the host {name}.{home}.svc.cluster.local, or move the resource to that namespace"
 
 
-def homes_of(instances: Mapping[str, Sequence[ServiceHealth]]) -> Homes:
+def namespaces_of(instances: Mapping[str, Sequence[ServiceHealth]]) -> Namespaces:
     """Return the namespaces of services, given their instances."""
-    found = {fold(name): service_home(name, (row.service.meta for row in rows)) for name, rows in instances.items()}
-    return {name: home for name, home in found.items() if home != DEFAULT_NAMESPACE}
+    found = {
+        fold(name): service_namespace(name, (row.service.meta for row in rows)) for name, rows in instances.items()
+    }
+    return {name: namespace for name, namespace in found.items() if namespace != DEFAULT_NAMESPACE}

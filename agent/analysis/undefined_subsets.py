@@ -35,10 +35,10 @@ async def undefined_subsets(backend: Backend, proposed: Sequence[ConfigEntry]) -
         if (_folded(service), subset) not in defined and subset not in _resolver_subsets(entries, service)
     ]
     located = Located(backend)
-    homes = await located.read_named(service for _key, service, _subset in missing)
+    namespaces = await located.read_named(service for _key, service, _subset in missing)
     notes: dict[str, tuple[str, ...]] = {}
     for key, written, subset in missing:
-        service = parse_service(reference(written.name, written.namespace or DEFAULT_NAMESPACE, homes))
+        service = parse_service(reference(written.name, written.namespace or DEFAULT_NAMESPACE, namespaces))
         if subset in _resolver_subsets(entries, service):
             continue
         if service.name not in located.instances or service.name in located.filtered:

@@ -31,7 +31,7 @@ from mesh.resources.names import (
     is_among,
     labels_of,
     selects,
-    service_home,
+    service_namespace,
 )
 from mesh.traffic.effective import Entries
 from mesh.traffic.fields import LenientTable
@@ -94,10 +94,12 @@ class Workloads:
         metadata: dict[str, list[Mapping[str, str]]] = {}
         for _node, service, proxy in sidecars:
             metadata.setdefault(fold(proxy.destination_service_name), []).append(service.meta)
-        homes = {
-            name: home for name, found in metadata.items() if (home := service_home(name, found)) != DEFAULT_NAMESPACE
+        namespaces = {
+            name: namespace
+            for name, found in metadata.items()
+            if (namespace := service_namespace(name, found)) != DEFAULT_NAMESPACE
         }
-        self.config = compiler.compile(stored, homes)
+        self.config = compiler.compile(stored, namespaces)
         self.all = [
             Workload(
                 proxy.destination_service_name,

@@ -49,7 +49,7 @@ _OVERVIEW = "Unknown probe. Use /live, /joined, /leader, /sidecars[/SERVICE] or 
 Question = Callable[[Running, str], Awaitable[str]]  # takes a service name or ""; returns the failure reason or ""
 
 
-class _Elsewhere:
+class _CachedProbe:
     """The cached result of a probe that has to query a server. Concurrent probes share one query."""
 
     def __init__(self) -> None:
@@ -81,8 +81,8 @@ class Probes:
         """Create the endpoints. `running` is a function that returns the agent's components, or None during startup."""
         self._running = running
         self._is_stopping = is_stopping
-        self._leader = _Elsewhere()
-        self._vote = _Elsewhere()
+        self._leader = _CachedProbe()
+        self._vote = _CachedProbe()
 
     def server(self, config: AgentConfig, runtime: Runtime) -> HttpServer:
         """Create the HTTP server for the probe port. The caller must call `listen` and `run`."""

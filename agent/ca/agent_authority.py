@@ -38,7 +38,7 @@ from agent.rpc.calls import (
 )
 from agent.rpc.port_tls import PortTls
 from agent.system.runtime import Runtime
-from mesh.acl.agents import ANY_NODE, ELSEWHERE
+from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.ca import agents
 from mesh.ca.parsing import parsing
@@ -302,7 +302,7 @@ class AgentAuthority:
         expected = [proof(key, "meet", encode(call.roots)) for key in self._wan_keys()]
         if call.proof and not any(hmac.compare_digest(one, call.proof) for one in expected):
             raise Refused(f"datacenter {call.datacenter} does not have the gossip key of the servers' WAN pool")
-        if call.asker.agent == ELSEWHERE:  # wrapped in an ElsewhereCall, which any client may send
+        if call.asker.agent == REMOTE_DATACENTER:  # wrapped in an ElsewhereCall, which any client may send
             raise Refused("a datacenter must introduce its CA directly")
         state, other = self._store.agent_tls, OtherDatacenter(call.roots, is_mutual=call.knows_called)
         known = state.datacenters.get(call.datacenter)
@@ -472,7 +472,7 @@ class AgentAuthority:
             required=state.required or self._port.given.verify_incoming,
             servers_by_token=state.servers_by_token,
             gossip_encrypted=bool(self._keys()),
-            members=(*map(_described, self._members()), *map(self._elsewhere, self._others())),
+            members=(*map(_described, self._members()), *map(self._remote_member, self._others())),
             tokens=tuple(_without_secret(token) for token in state.join_tokens if token.uses_left),
             revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
             datacenters=tuple(sorted(state.datacenters)),
@@ -484,7 +484,7 @@ class AgentAuthority:
         key = self._store.agent_keys.rows.get(fold(node))
         return key is not None and key.expires_at_s > revoked_at_s + agents.LEAF_LIFE_S
 
-    def _elsewhere(self, server: ServerMember) -> AgentTlsMember:
+    def _remote_member(self, server: ServerMember) -> AgentTlsMember:
         known = self._store.agent_tls.datacenters.get(server.datacenter)
         speaks = "certified" if known is not None and known.is_mutual else "encrypted" if server.tls else "plain"
         status = "alive" if server.alive else "left" if server.left else "failed"

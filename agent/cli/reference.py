@@ -70,18 +70,18 @@ def _command(command: click.Command, context: click.Context, summary: str) -> It
     yield from ("", f"### `{context.command_path}`", "")
     yield from ("```", " ".join((context.command_path, *command.collect_usage_pieces(context))), "```", "")
     yield cleandoc(command.help or summary)
-    elsewhere = {flag.name for flag in FLAGS} if context.command_path == "mesh agent" else set()
+    documented_elsewhere = {flag.name for flag in FLAGS} if context.command_path == "mesh agent" else set()
     own = [
         param
         for param in command.params
         if isinstance(param, click.Option)
         and not isinstance(param, ApiOption)
-        and elsewhere.isdisjoint(name.lstrip("-") for name in param.opts)
+        and documented_elsewhere.isdisjoint(name.lstrip("-") for name in param.opts)
     ]
     if any(not option.hidden for option in own):
         yield ""
         yield from _flags(own, context)
-    if elsewhere:
+    if documented_elsewhere:
         yield from (
             "",
             "Most configuration keys also have [a flag](configuration.md#flags-of-mesh-agent).",

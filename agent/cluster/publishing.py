@@ -17,7 +17,7 @@ from agent.state.guard import Guard
 from agent.subscriptions.freshness import Freshness, stale_after_s
 from agent.subscriptions.server import SubscriptionServer
 from agent.telemetry import Metrics
-from mesh.acl.agents import ELSEWHERE
+from mesh.acl.agents import REMOTE_DATACENTER
 from mesh.errors import MeshError, UnknownToken
 from mesh.model.query import GetCaRoots, IndexedResult, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.slices import Sliced
@@ -71,7 +71,7 @@ class GuardedState:
 
 def _principal(token: str | None) -> Principal:
     """Return the token's principal. Agents share their topics, so these have the permissions of no particular node."""
-    return Principal(token, agent=ELSEWHERE)
+    return Principal(token, agent=REMOTE_DATACENTER)
 
 
 def make_subscription_server(

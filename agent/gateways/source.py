@@ -50,7 +50,7 @@ from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.proxyconfig.gateway_waiting import without_waiting
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.origination import Origination
-from mesh.resources.names import home_of
+from mesh.resources.names import meta_namespace
 from mesh.traffic.credentials import Credential, CredentialRef
 
 CERTIFICATE_WAIT_S = 2.0  # a listener keeps its former certificate while the new one loads
@@ -327,7 +327,7 @@ class EdgeSource(GatewaySource):
         """Follow the gateway's certificates. Return None unless it is better to wait for them."""
         proxy_id = self._proxy_id = service.service_id
         store, now = self._host.credentials, trio.current_time()
-        origination = Origination(home_of((service.meta,)), is_gateway=True, contents=store.of(proxy_id))
+        origination = Origination(meta_namespace((service.meta,)), is_gateway=True, contents=store.of(proxy_id))
         more = origination.needs(needs.originated)
         certificates, authorities = needs.certificates + more.certificates, needs.authorities + more.authorities
         rules = file_key_rules(self._cluster.chains.config, service, set(more.certificates) - set(needs.certificates))

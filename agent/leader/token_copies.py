@@ -27,7 +27,7 @@ from mesh.model.command import AclCopy, AclSet, Applied, Command, CommandResult
 from mesh.model.formats import knows
 from mesh.model.query import FindAclToken, ListAcl, ReadOptions
 from mesh.model.replication import PlannedChange, Primary
-from mesh.state.acl_copies import Copying, belongs_elsewhere, planned_changes
+from mesh.state.acl_copies import Copying, must_forward_write, planned_changes
 from mesh.state.divergence import is_restored, require_no_changes, require_not_replaced
 from mesh.state.store import Store
 from mesh.state.watch import ACL
@@ -235,7 +235,7 @@ class TokenCopies:
         return (
             self.is_needed
             and call.asker.token is not None
-            and belongs_elsewhere(table.rows, table.copies, call.command)
+            and must_forward_write(table.rows, table.copies, call.command)
         )
 
     async def write(self, call: ApplyCall) -> CommandResult:

@@ -30,8 +30,8 @@ from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.proxyconfig.validation import check_inbound, check_outbound
-from mesh.proxyconfig.virtual import homes_in
-from mesh.resources.names import Homes
+from mesh.proxyconfig.virtual import namespaces_in
+from mesh.resources.names import Namespaces
 from mesh.resources.token_providers import JWT_PROVIDER, providers_in
 from mesh.resources.translate import Translation
 from mesh.state.validation import intentions_of
@@ -155,7 +155,7 @@ async def check_chains(backend: Backend, key: Key, entry: ConfigEntry | None, *,
         wanted[key] = entry
         _require_small_chains((key,), stored, wanted)
     rules = (await backend.read(ListIntentions(), ReadOptions())).value
-    await _check(key, stored, wanted, rules, await read_qualified_homes(backend), datacenter)
+    await _check(key, stored, wanted, rules, await read_qualified_namespaces(backend), datacenter)
 
 
 async def _uncovered(backend: Backend, deleted: Set[Key]) -> dict[Key, ConfigEntry]:
@@ -196,14 +196,14 @@ async def check_apply(
     wanted = {key: entry for key, entry in stored.items() if key not in gone} | new
     stored_rules = (await backend.read(ListIntentions(), ReadOptions())).value
     entries = [key for key in (*gone, *new) if key[0] in _KINDS]
-    homes = await read_qualified_homes(backend)
+    namespaces = await read_qualified_namespaces(backend)
 
     replaced = {name for kind, name in (*gone, *new) if kind == SERVICE_INTENTIONS}
 
     def check() -> dict[str, tuple[str, ...]]:
         written_rules = [intentions_of(entry) for entry in new.values() if entry.kind == SERVICE_INTENTIONS]
         rules = [*(rule for rule in stored_rules if fold(rule.destination) not in replaced), *chain(*written_rules)]
-        before, after = _compiler.compile(stored, homes), _compiler.compile(wanted, homes)
+        before, after = _compiler.compile(stored, namespaces), _compiler.compile(wanted, namespaces)
         require_permissive_allowed(before, after)
         applied = {entry.name: after.translations[entry.name] for entry in new.values() if entry.kind == RESOURCE}
         notes = {name: (*conflicts(one, after), *scope_notes(one, after)) for name, one in applied.items()}
@@ -250,7 +250,7 @@ async def check_rules(backend: Backend, rules: Iterable[Intention], *, datacente
         return
     stored = await stored_entries(backend)
     key = SERVICE_INTENTIONS, fold(about_requests[0].destination)
-    await _check(key, stored, stored, about_requests, await read_qualified_homes(backend), datacenter)
+    await _check(key, stored, stored, about_requests, await read_qualified_namespaces(backend), datacenter)
     _check_permissions(about_requests, stored)
 
 
@@ -299,9 +299,9 @@ async def stored_entries(backend: Backend, options: ReadOptions | None = None) -
     return by_name(entry for result in results for entry in result.value)
 
 
-async def read_qualified_homes(backend: Backend) -> Homes:
+async def read_qualified_namespaces(backend: Backend) -> Namespaces:
     """Read the namespaces of the mesh services that have qualified names."""
-    return homes_in((await backend.read(ListVirtualIps(with_addresses=True), ReadOptions())).value)
+    return namespaces_in((await backend.read(ListVirtualIps(with_addresses=True), ReadOptions())).value)
 
 
 async def _check(
@@ -309,7 +309,7 @@ async def _check(
     stored: Entries,
     wanted: Entries,
     rules: Iterable[Intention],
-    homes: Homes,
+    homes: Namespaces,
     datacenter: str,
 ) -> None:
     def check() -> None:

@@ -12,7 +12,7 @@ from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.off_mesh import other_spellings
-from mesh.resources.names import Homes
+from mesh.resources.names import Namespaces
 from mesh.traffic.chain import Chain, followed_services, imported_services
 from mesh.traffic.effective import ANY_NAMESPACE
 from mesh.traffic.graph import by_name
@@ -53,7 +53,7 @@ class Chains:
         self._compiled: dict[str, dict[str, _Compiled]] = {}
 
     def take(
-        self, entries: Iterable[ConfigEntry], resources: Iterable[ConfigEntry] = (), homes: Homes | None = None
+        self, entries: Iterable[ConfigEntry], resources: Iterable[ConfigEntry] = (), homes: Namespaces | None = None
     ) -> Outdated:
         """Replace the configuration. `homes` has the known namespaces of services."""
         former, stored = self.config, by_name(concatenated(entries, resources))
@@ -87,7 +87,7 @@ class Chains:
         return Outdated(services=frozenset(outdated))
 
     async def read_ahead(
-        self, entries: Iterable[ConfigEntry], resources: Collection[ConfigEntry], homes: Homes
+        self, entries: Iterable[ConfigEntry], resources: Collection[ConfigEntry], homes: Namespaces
     ) -> None:
         """Translate many new resources in a thread, so that the next `take` does not block the event loop."""
         if self.would_take_long(resources):

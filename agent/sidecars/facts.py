@@ -42,7 +42,7 @@ from mesh.model.steps import DatacentersQuery
 from mesh.names import fold
 from mesh.proxyconfig.directory import MeshServices
 from mesh.proxyconfig.proxy_defaults import with_defaults
-from mesh.resources.names import DEFAULT_NAMESPACE, is_qualified, service_home
+from mesh.resources.names import DEFAULT_NAMESPACE, is_qualified, service_namespace
 from mesh.wire import encode
 
 _ENTRIES_USER = ""  # the user of the entries that all sidecars need: no sidecar has an empty ID
@@ -113,8 +113,8 @@ class ClusterInputs:
         self._on_update = on_news
         self._on_entries = on_entries
         self._own: dict[str, dict[str, Service]] = {}  # this host's services, by folded name and then by ID
-        self._own_homes: dict[str, str] = {}
-        self._homes: dict[str, str] = {}  # the namespaces of watched services
+        self._own_namespaces: dict[str, str] = {}
+        self._namespaces: dict[str, str] = {}  # the namespaces of watched services
         self._mesh_services: tuple[tuple[VirtualIp, ...], MeshServices] = (), MeshServices()
         self._by_kind = not scoped  # all entries are followed, and the watches of scopes are idle
         self._scoped = scoped
@@ -241,8 +241,8 @@ class ClusterInputs:
         return self._mesh_services[1]
 
     def home(self, service: str) -> str:
-        """Return the namespace of a watched service's instances, or SCATTERED if they are in several."""
-        return self._homes.get(fold(service), DEFAULT_NAMESPACE)
+        """Return the namespace of a watched service's instances, or SEVERAL_NAMESPACES if they are in several."""
+        return self._namespaces.get(fold(service), DEFAULT_NAMESPACE)
 
     def locate(self, changed: Collection[Replaced]) -> None:
         """Update the namespaces of this host's services from the registrations that have changed."""
@@ -252,9 +252,9 @@ class ClusterInputs:
                 del self._own[fold(former.service)][former.service_id]
             if service is not None:
                 self._own.setdefault(fold(service.service), {})[service.service_id] = service
-        moved = [name for name in names if _moves(self._own_homes, name, self._own[name].values())]
+        moved = [name for name in names if _moves(self._own_namespaces, name, self._own[name].values())]
         if moved:
-            self._take_homes()
+            self._update_namespaces()
         for name in names:
             if not self._own[name]:
                 del self._own[name]
@@ -387,7 +387,7 @@ class ClusterInputs:
                     self._moved.add(key)
                     self._to_read.set()
                 else:
-                    self._take_homes()
+                    self._update_namespaces()
             self._take_input(watch.query, result.value)
             self._on_update(watch.query, watch.users)
         return end is not None
@@ -402,9 +402,9 @@ class ClusterInputs:
         if not query.connect:  # the instances of a linked service, which has no namespace
             return False
         instances = [row.service for row in self.value(query, ()) if row.service.kind != TERMINATING_KIND]
-        if not instances and is_qualified(query.service, self._homes):
+        if not instances and is_qualified(query.service, self._namespaces):
             return False  # its resources must outlast its instances
-        return _moves(self._homes, fold(query.service), instances)
+        return _moves(self._namespaces, fold(query.service), instances)
 
     # -- config entries
 
@@ -470,14 +470,14 @@ class ClusterInputs:
             must_take = self._is_reading or not self._has_entries or bool(self._moved)
             if must_take or results != self._taken:  # most scopes are empty, and their arrival changes nothing
                 entries = merged(results)
-                stored, resources, homes = self._with_homes(entries)
+                stored, resources, namespaces = self._with_namespaces(entries)
                 if self.chains.would_take_long(resources):
                     self._is_reading = True
-                    await self.chains.read_ahead(stored, resources, homes)
+                    await self.chains.read_ahead(stored, resources, namespaces)
                     self._to_read.set()
                     continue
                 if must_take or entries != self._entries:
-                    outdated = self.chains.take(stored, resources, homes)
+                    outdated = self.chains.take(stored, resources, namespaces)
             self._taken = results
             self._moved.clear()
             arrived = [self._watches[key] for key in self._arrived]
@@ -492,15 +492,21 @@ class ClusterInputs:
         waiting = (self._watches[key].query for key in self._without_result - self._arrived)
         return _ENTRIES_USER in self._needs and not any(isinstance(query, _ENTRY_QUERIES) for query in waiting)
 
-    def _take_homes(self) -> None:
+    def _update_namespaces(self) -> None:
         """Update `chains` after a service has moved to another namespace."""
         if not self._is_reading:  # otherwise `_take_entries` is about to do it
-            self._on_entries(self.chains.take(*self._with_homes(self._entries)))
+            self._on_entries(self.chains.take(*self._with_namespaces(self._entries)))
 
-    def _with_homes(self, entries: list[ConfigEntry]) -> tuple[list[ConfigEntry], list[ConfigEntry], dict[str, str]]:
+    def _with_namespaces(
+        self, entries: list[ConfigEntry]
+    ) -> tuple[list[ConfigEntry], list[ConfigEntry], dict[str, str]]:
         """Return the arguments of `Chains.take` for these entries and resources."""
         stored = [entry for entry in entries if entry.kind != RESOURCE]
-        return stored, [entry for entry in entries if entry.kind == RESOURCE], {**self._own_homes, **self._homes}
+        return (
+            stored,
+            [entry for entry in entries if entry.kind == RESOURCE],
+            {**self._own_namespaces, **self._namespaces},
+        )
 
     async def _adapt_to_servers(self) -> None:
         """Follow all entries by kind while the servers are too old for scopes, until cancelled."""
@@ -533,9 +539,12 @@ class ClusterInputs:
         self.follow_entries(wanted=wanted)
 
 
-def _moves(homes: dict[str, str], name: str, instances: Iterable[Service]) -> bool:
-    """Record the namespace of a service's instances in `homes`, and return whether it has changed."""
-    former, home = homes.pop(name, DEFAULT_NAMESPACE), service_home(name, (service.meta for service in instances))
-    if home != DEFAULT_NAMESPACE:
-        homes[name] = home
-    return home != former
+def _moves(namespaces: dict[str, str], name: str, instances: Iterable[Service]) -> bool:
+    """Record the namespace of a service's instances in `namespaces`, and return whether it has changed."""
+    former, namespace = (
+        namespaces.pop(name, DEFAULT_NAMESPACE),
+        service_namespace(name, (service.meta for service in instances)),
+    )
+    if namespace != DEFAULT_NAMESPACE:
+        namespaces[name] = namespace
+    return namespace != former

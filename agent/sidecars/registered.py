@@ -21,8 +21,8 @@ from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.facts import ExposedCheck, HostInputs
 from mesh.proxyconfig.off_mesh import for_caller, registered_services
 from mesh.proxyconfig.upstreams import are_unmeshed
-from mesh.proxyconfig.virtual import SERVICES_MAX, has_placeholders, home_in, preload_limit, virtual_services
-from mesh.resources.names import home_of, labels_of
+from mesh.proxyconfig.virtual import SERVICES_MAX, has_placeholders, namespace_in, preload_limit, virtual_services
+from mesh.resources.names import labels_of, meta_namespace
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.chain import Chain
 
@@ -57,7 +57,7 @@ class Sidecar:
     @cached_property
     def namespace(self) -> str:
         """The namespace of the workload, which decides the resources that apply to its calls."""
-        return home_of((self.service.meta,))
+        return meta_namespace((self.service.meta,))
 
     @cached_property
     def chained(self) -> tuple[str, ...]:
@@ -172,7 +172,7 @@ def registered_sidecar(
     listed = cluster.mesh_services().listed if proxy.mode == "transparent" else {}
     is_small = len(callable_services) + len(listed) <= preload_limit(proxy, [])
     needed = listed.values() if used is None or is_small else [listed[name] for name in sorted(listed.keys() & used)]
-    in_scope = {row.service: row for row in needed if workload.may_call(row.service, home_in(row, WILDCARD))}
+    in_scope = {row.service: row for row in needed if workload.may_call(row.service, namespace_in(row, WILDCARD))}
     deferred = _deferred(proxy, callable_services, used, host.datacenter)
     callable_services += tuple(in_scope.values())[:SERVICES_MAX]
     called = _upstreams(proxy, (row for row in callable_services if row.service not in deferred), host.datacenter)
@@ -182,7 +182,9 @@ def registered_sidecar(
         application_port=application.port if application is not None else 0,
         upstreams=tuple(dict.fromkeys((*called, *provider_upstreams(workload)))),
         virtual=tuple(
-            row for row in callable_services if workload.may_call(row.service, home_in(row, cluster.home(row.service)))
+            row
+            for row in callable_services
+            if workload.may_call(row.service, namespace_in(row, cluster.home(row.service)))
         ),
         deferred=deferred,
         out_of_scope=tuple(row.service for row in needed if row.service not in in_scope),
@@ -223,7 +225,7 @@ def _virtual(service: Service, proxy: Proxy, cluster: ClusterInputs, *, default_
     workload = cluster.chains.config.workload(source, labels_of(source, service.meta, service.tags))
     rows = cluster.mesh_services().others
     return virtual_services(
-        tuple(row for row in rows if workload.may_call(row.service, home_in(row, WILDCARD))),
+        tuple(row for row in rows if workload.may_call(row.service, namespace_in(row, WILDCARD))),
         cluster.value(calls_of(source), ()),
         cluster.chains.config.entries,
         source=source,

@@ -14,7 +14,7 @@ from mesh.errors import ConfigError, MeshError
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import IndexedResult, ListScopedEntries, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.scopes import service_scope
-from mesh.resources.names import Homes
+from mesh.resources.names import Namespaces
 from mesh.traffic.effective import Entries, TrafficConfig
 from mesh.traffic.graph import by_name
 
@@ -26,7 +26,7 @@ ATTEMPTS_MAX = 3  # to read all scopes with no write between the reads
 
 
 async def compile_in_scopes(
-    backend: Backend, service: str, compiler: Callable[[TrafficConfig], ChainT], homes: Homes, options: ReadOptions
+    backend: Backend, service: str, compiler: Callable[[TrafficConfig], ChainT], homes: Namespaces, options: ReadOptions
 ) -> tuple[ChainT, Entries, dict[ReadQuery[object], ReadMeta]]:
     """Return the service's chain, its config entries, and the queries that were read, with their metadata.
 

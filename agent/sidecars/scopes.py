@@ -23,7 +23,7 @@ from mesh.model.scopes import (
 )
 from mesh.names import short_name
 from mesh.resources.istio.egress import external_host
-from mesh.resources.names import DEFAULT_NAMESPACE, home_of, labels_of
+from mesh.resources.names import DEFAULT_NAMESPACE, labels_of, meta_namespace
 from mesh.traffic.effective import EntryKey
 from mesh.traffic.external_hosts import is_external
 
@@ -39,7 +39,7 @@ def sidecar_scopes(service: Service, proxy: Proxy, upstreams: Iterable[str], cha
     The entries of these scopes can lead to more scopes. The list is complete once `chains` has all of its entries.
     """
     own = proxy.destination_service_name
-    namespace = home_of((service.meta,))
+    namespace = meta_namespace((service.meta,))
     names = (own, short_name(own, namespace))  # `targetRefs` are in the scope of the label `app`
     labels = {label_scope(*pair) for pair in labels_of(own, service.meta, service.tags).pairs}
     labels.update(label_scope("app", name) for name in names)

@@ -16,7 +16,7 @@ from agent.state.read_slots import ReadSlots
 from agent.system.loop_load import LoopLoad
 from agent.system.slices import measured
 from agent.telemetry import Metrics
-from mesh.acl.agents import ANY_NODE, ELSEWHERE
+from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.rights import AclAuthorizer
 from mesh.errors import OverBudget
 from mesh.overload import COSTLY_S, FREE, Budgets, Read, Reader, Verdict
@@ -118,7 +118,7 @@ class OverloadProtection:
             return await read()
         origin = principal.origin or Origin()
         # Prefer the name in the calling agent's certificate. Only a server forwards for other agents.
-        node = origin.node if principal.agent in ("", ANY_NODE, ELSEWHERE) and origin.node else principal.agent
+        node = origin.node if principal.agent in ("", ANY_NODE, REMOTE_DATACENTER) and origin.node else principal.agent
         origin = replace(origin, node=node, request=origin.request or type(call.query).__name__)
         attempt = Attempt(principal.token, origin, hash(repr(call.query)))
         if call.part is not None and call.part.result_id:

@@ -12,7 +12,7 @@ from mesh.names import fold
 
 ANY_NODE: Final = "*"
 """The node name of an agent that presented no certificate, and so could be any node."""
-ELSEWHERE: Final = "another datacenter"
+REMOTE_DATACENTER: Final = "another datacenter"
 """The node name for agents of a remote datacenter. It matches no local node."""
 
 # The KV prefix of `mesh exec`: `_rexec/SESSION/job` holds the job, `_rexec/SESSION/NODE/...` the results.

@@ -16,7 +16,7 @@ from mesh.model.match import RouteMatch
 from mesh.names import fold
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.http_route import Part
-from mesh.resources.names import DEFAULT_NAMESPACE, Homes
+from mesh.resources.names import DEFAULT_NAMESPACE, Namespaces
 from mesh.resources.translate import Translation, route_table, translate, translate_or_skip
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, forward_all
 from mesh.traffic.graph import by_name
@@ -69,11 +69,11 @@ def _translation(meaning: Meaning, source: Source) -> Translation:
     return replace(found, **tables)
 
 
-def meaning_of(document: Document, homes: Homes | None = None) -> Meaning:
+def meaning_of(document: Document, homes: Namespaces | None = None) -> Meaning:
     return _meaning(translate(document, homes))
 
 
-def sensible(document: Document, homes: Homes | None = None) -> Meaning:
+def sensible(document: Document, homes: Namespaces | None = None) -> Meaning:
     return _meaning(translate_or_skip(document, homes))
 
 
@@ -170,10 +170,10 @@ class Overlay:
         self._compiler = ConfigCompiler()
         self._config = EffectiveConfig()
 
-    def over(self, entries: Entries, resources: Iterable[ConfigEntry], homes: Homes | None = None) -> Entries:
+    def over(self, entries: Entries, resources: Iterable[ConfigEntry], homes: Namespaces | None = None) -> Entries:
         return self.effective({**entries, **by_name(resources)}, homes)
 
-    def effective(self, stored: Entries, homes: Homes | None = None) -> Entries:
+    def effective(self, stored: Entries, homes: Namespaces | None = None) -> Entries:
         config = self._config = self._compiler.compile(stored, homes)
         labels = (service_label(one.service) for named in config.resources.values() for one in named)
         generated = by_name(entry for label in labels for entry in _generated(label, config))

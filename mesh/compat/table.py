@@ -316,7 +316,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "analyse": "agent.analysis.checks.traffic_config:analyse",
         "some_names": "agent.analysis.checks.finding:some_names",
     },
-    "agent.analysis.located": {"misplaced": "agent.analysis.released:misplaced"},
+    "agent.analysis.located": {
+        "homes_of": "agent.analysis.located:namespaces_of",
+        "misplaced": "agent.analysis.released:misplaced",
+    },
     "agent.analysis.route_choice": {"OutboundSidecar": "agent.analysis.released:OutboundSidecar"},
     "agent.api.acl.shapes": {
         "policy_shape": "agent.api.acl.shapes:policy_json",
@@ -381,7 +384,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.backends": {},
     "agent.backends.server": {
-        "ELSEWHERE_S": "agent.state.backends.server:ELSEWHERE_S",
+        "ELSEWHERE_S": "agent.state.backends.server:REMOTE_DATACENTER_S",
         "NO_CONTACT_S": "agent.state.backends.reads:NO_CONTACT_S",
         "Operate": "agent.api.operations.agent_tls:Operate",
         "ServerBackend": "agent.state.backends.server:ServerBackend",
@@ -548,6 +551,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "RowT": "mesh.state.snapshot:RowT",
     },
     "agent.sidecars": {"HostFacts": "mesh.proxyconfig.facts:HostInputs"},
+    "agent.sidecars.chain_check": {"read_qualified_homes": "agent.sidecars.chain_check:read_qualified_namespaces"},
     "agent.sidecars.chains": {
         "EntryKey": "mesh.traffic.effective:EntryKey",
         "RecordedEntries": "mesh.effective.recording:RecordedMapping",
@@ -576,6 +580,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SIGNALS_PER_S": "agent.state.backends.edge_board:METRICS_PER_S",
         "SIGNALS_S": "agent.state.backends.edge_board:METRICS_CACHE_S",
     },
+    "agent.state.backends.remote": {
+        "ElsewhereBackend": "agent.state.backends.remote:RemoteDatacenterBackend",
+        "SendElsewhere": "agent.state.backends.remote:SendToDatacenter",
+    },
+    "agent.state.backends.server": {"ELSEWHERE_S": "agent.state.backends.server:REMOTE_DATACENTER_S"},
     "agent.state.guard": {"Judge": "agent.state.guard:AuthorizerLookup"},
     "agent.watches": {
         "ResultT": "mesh.model.steps:ResultT",
@@ -589,6 +598,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.workers.supervisor": {"REPLACED_IDLE_S": "agent.workers.drainer:REPLACED_IDLE_S"},
     "mesh.acl.agents": {
         "AgentRights": "mesh.acl.agents:AgentAuthorizer",
+        "ELSEWHERE": "mesh.acl.agents:REMOTE_DATACENTER",
         "UnjudgedAgentRights": "mesh.acl.agents:UnenforcedAgentAuthorizer",
         "agent_rights": "mesh.acl.agents:agent_authorizer",
         "unjudged_agent_rights": "mesh.acl.agents:unenforced_agent_authorizer",
@@ -650,6 +660,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "AskElsewhere": "mesh.model.steps:RemoteQuery",
         "AskOthers": "mesh.model.steps:NonLocalQuery",
         "ask": "mesh.model.steps:yield_query",
+        "elsewhere": "mesh.model.steps:in_datacenter",
     },
     "mesh.model.wan_addresses": {"AnswerT": "mesh.model.wan_addresses:ResultT"},
     "mesh.prepared_queries": {"Asker": "mesh.prepared_queries:QueryOrigin"},
@@ -710,6 +721,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "endpoint_id": "mesh.proxyconfig.endpoints:endpoint_id",
         "locality_of": "mesh.proxyconfig.endpoints:locality_of",
     },
+    "mesh.proxyconfig.virtual": {
+        "home_in": "mesh.proxyconfig.virtual:namespace_in",
+        "homes_in": "mesh.proxyconfig.virtual:namespaces_in",
+    },
     "mesh.resources.conflicts": {
         "About": "mesh.compat.overlay:About",
         "by_service": "mesh.compat.overlay:by_service",
@@ -726,7 +741,15 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "said": "mesh.compat.workload_entries:said",
         "takes_plain": "mesh.compat.workload_entries:takes_plain",
     },
-    "mesh.resources.names": {"Speaker": "mesh.resources.names:NameScope", "referred": "mesh.compat.overlay:referred"},
+    "mesh.resources.names": {
+        "Homes": "mesh.resources.names:Namespaces",
+        "SCATTERED": "mesh.resources.names:SEVERAL_NAMESPACES",
+        "Speaker": "mesh.resources.names:NameScope",
+        "home_of": "mesh.resources.names:meta_namespace",
+        "qualified_homes": "mesh.resources.names:qualified_namespaces",
+        "referred": "mesh.compat.overlay:referred",
+        "service_home": "mesh.resources.names:service_namespace",
+    },
     "mesh.resources.overlay": {"Overlay": "mesh.compat.overlay:Overlay"},
     "mesh.resources.rollout": {"Answers": "mesh.resources.rollout:ResponseCounts"},
     "mesh.resources.scattered": {"scattered_entries": "mesh.compat.overlay:scattered_entries"},
@@ -753,7 +776,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SignalsSum": "mesh.signals.report:MetricsSum",
         "answer": "mesh.signals.report:build_report",
     },
-    "mesh.state.acl_copies": {"news": "mesh.state.acl_copies:next_updates"},
+    "mesh.state.acl_copies": {
+        "belongs_elsewhere": "mesh.state.acl_copies:must_forward_write",
+        "counts_elsewhere": "mesh.state.acl_copies:is_replicated",
+        "news": "mesh.state.acl_copies:next_updates",
+    },
     "mesh.state.queries": {"_ANSWERERS": "mesh.state.queries:_HANDLERS"},
     "mesh.state.watch": {"ACL_RIGHTS": "mesh.state.watch:ACL_PERMISSIONS"},
     "mesh.traffic.consul": {

@@ -39,7 +39,7 @@ from mesh.model.query import (
     of_peer,
 )
 from mesh.model.remotes import Origin
-from mesh.model.steps import DatacentersQuery, NonLocalQuery, Steps, elsewhere, yield_query
+from mesh.model.steps import DatacentersQuery, NonLocalQuery, Steps, in_datacenter, yield_query
 from mesh.names import fold
 from mesh.prepared_queries import QueryOrigin, execute
 from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, INGRESS, TCP_ROUTE, GatewayLink, gateway_links, route_links
@@ -188,7 +188,7 @@ class _Lookup(msgspec.Struct, frozen=True):
         else:
             there = replace(self, asked=self._question_in(datacenter))
             try:
-                found = yield from elsewhere(datacenter, there._named(kind, names))
+                found = yield from in_datacenter(datacenter, there._named(kind, names))
             except UnknownDatacenter:
                 raise _Missing from None
         return (yield from self._followed(found, depth))

@@ -24,8 +24,8 @@ from mesh.resources.mesh_wide import WorkloadPolicies, workload_policies
 from mesh.resources.names import (
     DEFAULT_NAMESPACE,
     ROOT_NAMESPACE,
-    SCATTERED,
-    Homes,
+    SEVERAL_NAMESPACES,
+    Namespaces,
     instance_filter,
     is_qualified,
     local_name,
@@ -71,7 +71,7 @@ class _State(NamedTuple):
     resources: Mapping[str, _Resource]  # by key
     by_service: Mapping[str, Sequence[Translation]]
     for_workloads: Sequence[Document]
-    homes: Homes
+    homes: Namespaces
     stored: Mapping[int, ConfigEntry] = MappingProxyType({})  # by `id`
     services: Mapping[str, tuple[ServiceResources, ...]] = {}  # before external hosts inherit anything
 
@@ -82,12 +82,12 @@ class ConfigCompiler:
     def __init__(self) -> None:
         self._state = _State(EffectiveConfig(), {}, {}, (), {})  # replaced whole, because two threads may compile
 
-    def compile(self, stored: Entries, homes: Homes | None = None) -> EffectiveConfig:
+    def compile(self, stored: Entries, homes: Namespaces | None = None) -> EffectiveConfig:
         """Compile config entries and the resources among them. `homes` has the known namespaces of services.
 
         An invalid resource is skipped, or fails closed if it is a security policy.
         """
-        former, homes = self._state, {**(homes or {}), **_declared_homes(stored)}
+        former, homes = self._state, {**(homes or {}), **_declared_namespaces(stored)}
         by_id = dict(zip(map(id, stored.values()), stored.values(), strict=True))
         moved = moved_services(former.homes, homes)
         is_affected = bool(moved) and any(not one.depends_on.isdisjoint(moved) for one in former.resources.values())
@@ -131,23 +131,23 @@ class ConfigCompiler:
         return sum(entry.name not in known or known[entry.name].entry is not entry for entry in resources)
 
 
-def _declared_homes(stored: Entries) -> dict[str, str]:
+def _declared_namespaces(stored: Entries) -> dict[str, str]:
     found = ((name, declared_namespace(entry)) for (kind, name), entry in stored.items() if kind == DECLARING_KIND)
-    return {name: home for name, home in found if home not in ("", DEFAULT_NAMESPACE)}
+    return {name: namespace for name, namespace in found if namespace not in ("", DEFAULT_NAMESPACE)}
 
 
-def _with_routes(former: _State, stored: Mapping[int, ConfigEntry], homes: Homes) -> _State | None:
+def _with_routes(former: _State, stored: Mapping[int, ConfigEntry], namespaces: Namespaces) -> _State | None:
     """Return the new state if only a few routes have changed, and otherwise None.
 
     A gateway may have thousands of routes. They concern only the services that they name, so the rest stays as it is.
-    `homes` may differ from the former ones only for services that no resource configures.
+    `namespaces` may differ from the former ones only for services that no resource configures.
     """
     written = [stored[key] for key in stored.keys() - former.stored.keys()]
     left = [former.stored[key] for key in former.stored.keys() - stored.keys()]
     if len(written) + len(left) > _PATCHED_MAX or any(entry.kind != RESOURCE for entry in (*written, *left)):
         return None
     known = former.resources
-    new = [_translated(entry, known.get(entry.name), homes, set()) for entry in sorted(written, key=_age)]
+    new = [_translated(entry, known.get(entry.name), namespaces, set()) for entry in sorted(written, key=_age)]
     changed = [*new, *(known[entry.name] for entry in left)]
     if not all(map(_is_plain_route, changed)):
         return None
@@ -161,8 +161,8 @@ def _with_routes(former: _State, stored: Mapping[int, ConfigEntry], homes: Homes
         if name not in resources and resources and _age(one.entry) < _age(next(reversed(resources.values())).entry):
             return None
         resources[name], translations[name], documents[name] = one, one.translation, one.document
-    config = dataclasses.replace(former.config, translations=translations, documents=documents, homes=homes)
-    state = former._replace(config=config, homes=homes, resources=resources, stored=stored)
+    config = dataclasses.replace(former.config, translations=translations, documents=documents, homes=namespaces)
+    state = former._replace(config=config, homes=namespaces, resources=resources, stored=stored)
     names = frozenset[str]().union(*(one.names for one in changed))
     return _with_services(state, names) if names else state
 
@@ -199,18 +199,18 @@ def _same(these: Sequence[object], those: Sequence[object]) -> bool:
     return len(these) == len(those) and all(map(operator.is_, these, those))
 
 
-def _translated(entry: ConfigEntry, known: _Resource | None, homes: Homes, moved: set[str]) -> _Resource:
+def _translated(entry: ConfigEntry, known: _Resource | None, namespaces: Namespaces, moved: set[str]) -> _Resource:
     if known is None or (known.entry is not entry and known.entry != entry):
         document = document_of(entry)
     elif known.depends_on.isdisjoint(moved):
         return known if known.entry is entry else known._replace(entry=entry)
     else:
         document = known.document
-    return _resource(entry, document, partial(translate_or_skip, document), homes)
+    return _resource(entry, document, partial(translate_or_skip, document), namespaces)
 
 
 def _resource(
-    entry: ConfigEntry, document: Document, translate: Callable[[Homes], Translation], homes: Homes
+    entry: ConfigEntry, document: Document, translate: Callable[[Namespaces], Translation], homes: Namespaces
 ) -> _Resource:
     """Translate a resource. If both `api` and `api_shop` are in `shop`, it configures each as if it were alone."""
     translation = translate(homes)
@@ -218,22 +218,22 @@ def _resource(
     names = {fold(one.name): translation for one in services}
     for name in tuple(names) if homes else ():
         if rival := _rival(name, homes):
-            alone = translate({other: home for other, home in homes.items() if other != name})
+            alone = translate({other: namespace for other, namespace in homes.items() if other != name})
             if any(fold(one.name) == rival for one in alone.services):
                 names.setdefault(rival, alone)
     depends_on = frozenset(fold(name) for one in services for name in spellings(one))
     return _Resource(entry, document, translation, names, depends_on)
 
 
-def _rival(name: str, homes: Homes) -> str:
+def _rival(name: str, namespaces: Namespaces) -> str:
     """Return the other service that resources may mean by the same name and namespace, or ""."""
-    if is_qualified(name, homes):
-        return short if homes.get(short := local_name(name, homes)) == SCATTERED else ""
-    qualified = qualified_name(name, homes.get(name, DEFAULT_NAMESPACE))
-    return qualified if is_qualified(qualified, homes) else ""
+    if is_qualified(name, namespaces):
+        return short if namespaces.get(short := local_name(name, namespaces)) == SEVERAL_NAMESPACES else ""
+    qualified = qualified_name(name, namespaces.get(name, DEFAULT_NAMESPACE))
+    return qualified if is_qualified(qualified, namespaces) else ""
 
 
-def _delegated(root: _Resource, resources: Mapping[str, _Resource], homes: Homes) -> _Resource:
+def _delegated(root: _Resource, resources: Mapping[str, _Resource], namespaces: Namespaces) -> _Resource:
     """Return a VirtualService that is translated with its current delegates."""
     keys = root.translation.delegates
     found = {key: resources[key].document for key in keys if key in resources}
@@ -241,7 +241,7 @@ def _delegated(root: _Resource, resources: Mapping[str, _Resource], homes: Homes
     if _same(delegates, root.delegates):
         return root
     translate = partial(translate_root, root.document, found)
-    return _resource(root.entry, root.document, translate, homes)._replace(delegates=delegates)
+    return _resource(root.entry, root.document, translate, namespaces)._replace(delegates=delegates)
 
 
 def _policies(documents: Sequence[Document], former: _State) -> WorkloadPolicies:
@@ -259,7 +259,7 @@ def service_resources(name: str, translations: Sequence[Translation], home: str)
             if fold(service.name) == name:
                 groups.setdefault(fold(service.namespace), []).append((service, translation))
     found = [_collected(group, home) for _namespace, group in sorted(groups.items())]
-    if home != SCATTERED:
+    if home != SEVERAL_NAMESPACES:
         return tuple(found)
     # Callers reach all these services through the listener for their name, which has one protocol.
     needs_http = next((one.needs_http for one in found if one.needs_http), None)
@@ -267,7 +267,7 @@ def service_resources(name: str, translations: Sequence[Translation], home: str)
     return tuple(replace(one, needs_http=needs_http) for one in (shared, *found))
 
 
-def _collected(group: Sequence[tuple[ServiceRef, Translation]], home: str) -> ServiceResources:
+def _collected(group: Sequence[tuple[ServiceRef, Translation]], namespace: str) -> ServiceResources:
     """Combine the translations for one service. Each comes with the service as it spells the name."""
     service = group[0][0]
     with_parts = [(one.parts[key], one.source) for key, one in group if key in one.parts]
@@ -291,7 +291,9 @@ def _collected(group: Sequence[tuple[ServiceRef, Translation]], home: str) -> Se
         ),
         gateway_routes=gateway_routes,
         destinations=tuple(
-            _destination(key, one, home, with_policy) for key, one in group if key in one.subsets and not one.selector
+            _destination(key, one, namespace, with_policy)
+            for key, one in group
+            if key in one.subsets and not one.selector
         ),
         backend_tls=tuple(tls for key, one in group for tls in one.backend_tls.get(key, ())),
         selected=tuple(
@@ -311,7 +313,7 @@ def _collected(group: Sequence[tuple[ServiceRef, Translation]], home: str) -> Se
 
 
 def _destination(
-    service: ServiceRef, rule: Translation, home: str, with_policy: Sequence[Translation]
+    service: ServiceRef, rule: Translation, own_namespace: str, with_policy: Sequence[Translation]
 ) -> DestinationSet:
     """Return a DestinationRule's settings. `with_policy` are the service's rules that have a `trafficPolicy`.
 
@@ -326,12 +328,14 @@ def _destination(
             policies = {name: inherited[name] for name in policies}
         except ConfigError as error:
             problem = f"{rule.source} cannot be merged with {other.source}: {error}"
-    is_at_home = namespace == (service.namespace or home) and not is_external(service.name)  # see `effective.external`
+    is_own_namespace = namespace == (service.namespace or own_namespace) and not is_external(
+        service.name
+    )  # see `effective.external`
     return DestinationSet(
         rule.source,
         {name: Subset(text) for name, text in rule.subsets[service].items()},
         policies,
-        "service" if is_at_home else "root" if namespace == ROOT_NAMESPACE else "other",
+        "service" if is_own_namespace else "root" if namespace == ROOT_NAMESPACE else "other",
         rule.export_to,
         problem,
     )

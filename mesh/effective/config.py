@@ -8,7 +8,7 @@ from mesh.effective.workload import MESH_ENTRY, WorkloadConfig, workload_config
 from mesh.errors import ConfigError
 from mesh.resources.document import Document
 from mesh.resources.mesh_wide import WorkloadPolicies
-from mesh.resources.names import Homes
+from mesh.resources.names import Namespaces
 from mesh.resources.translate import Translation
 from mesh.traffic.effective import PROXY_DEFAULTS, EntryKey, TrafficConfig, differing
 from mesh.traffic.entries.defaults import MeshEntry
@@ -26,7 +26,7 @@ class EffectiveConfig(TrafficConfig):
     policies: WorkloadPolicies = field(default_factory=WorkloadPolicies)
     translations: Mapping[str, Translation] = field(default_factory=dict)
     documents: Mapping[str, Document] = field(default_factory=dict)
-    homes: Homes = field(default_factory=dict)
+    homes: Namespaces = field(default_factory=dict)
 
     def workload(self, service: str, labels: Mapping[str, str], proxy_kind: str = "") -> WorkloadConfig:
         """Return the configuration of a service's instances that have these labels, and of their proxies."""

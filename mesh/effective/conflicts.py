@@ -141,8 +141,10 @@ def scope_notes(mine: Translation, config: EffectiveConfig) -> Iterator[str]:
     namespace, known = mine.source.namespace, config.policies.outside
     yield from undefined_hosts(mine, config)
     for service in mine.subsets if not mine.selector else ():
-        home = service.namespace or config.homes.get(fold(service.name), DEFAULT_NAMESPACE)
+        own_namespace = service.namespace or config.homes.get(fold(service.name), DEFAULT_NAMESPACE)
         if is_external(service.name):
-            home = next((one.namespace for one in public_first(known) if one.is_named_by(service.name)), namespace)
-        if namespace not in (home, ROOT_NAMESPACE):
+            own_namespace = next(
+                (one.namespace for one in public_first(known) if one.is_named_by(service.name)), namespace
+            )
+        if namespace not in (own_namespace, ROOT_NAMESPACE):
             yield f"this resource applies only to callers in {namespace}: {shown(service.name)} is in another namespace"

@@ -45,14 +45,15 @@ def _first_by_label(known: Iterable[Outside]) -> dict[str, Outside]:
     return found
 
 
-def _inheriting(own: ServiceResources, inherited: tuple[ServiceResources, ...], home: str) -> ServiceResources:
-    """Add inherited resources. A DestinationRule in the entry's namespace `home` applies to all callers."""
+def _inheriting(own: ServiceResources, inherited: tuple[ServiceResources, ...], namespace: str) -> ServiceResources:
+    """Add inherited resources. A DestinationRule in the entry's namespace `namespace` applies to all callers."""
 
     def placed(resources: ServiceResources) -> ServiceResources:
-        if not home or not is_external(resources.service.name):
+        if not namespace or not is_external(resources.service.name):
             return resources
         rules = (
-            replace(one, placement="service") if one.source.namespace == home else one for one in resources.destinations
+            replace(one, placement="service") if one.source.namespace == namespace else one
+            for one in resources.destinations
         )
         return replace(resources, destinations=tuple(rules))
 

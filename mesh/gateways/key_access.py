@@ -21,7 +21,7 @@ from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.private_keys import INLINE_CERTIFICATE
 from mesh.model.workload_identity import ACL_PREFIX, FILE_ACL_PREFIX, acl_name, declared_identity
 from mesh.names import short_name
-from mesh.resources.names import DEFAULT_NAMESPACE, home_of, labels_of, selects
+from mesh.resources.names import DEFAULT_NAMESPACE, labels_of, meta_namespace, selects
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.ports import tls_of
 from mesh.traffic.service_resources import service_label
@@ -35,7 +35,7 @@ def require_key_permission(rights: AclAuthorizer, proxy: Service, ref: Credentia
     rights.require("service", "write", proxy.service)
     if ref.kind == INLINE_CERTIFICATE:
         return "any"
-    secret, namespace = f"{ACL_PREFIX}{ref.namespace}/secret/{ref.name}", home_of((proxy.meta,))
+    secret, namespace = f"{ACL_PREFIX}{ref.namespace}/secret/{ref.name}", meta_namespace((proxy.meta,))
     gateway = f"{ACL_PREFIX}{namespace}/gateway/{short_name(proxy.service, namespace)}"
     if not rights.allows("service", "write", secret) and rights.allows("service", "write", gateway):
         return "gateway"
@@ -64,7 +64,7 @@ def file_key_rules(
     files = [ref for ref in refs if ref.kind == "files"]
     if not files:
         return {}
-    name, namespace = _service_of(proxy), home_of((proxy.meta,))
+    name, namespace = _service_of(proxy), meta_namespace((proxy.meta,))
     to_use, to_receive = ({ref: _file_acl_name(ref) for ref in files} for _ in range(2))
     proofs = {namespace: acl_name(declared_identity(name, proxy.meta)), DEFAULT_NAMESPACE: ""}  # the latter prevails
     for inside, needed in sorted(proofs.items(), key=lambda proof: not proof[1]):

@@ -191,8 +191,10 @@ def may_manage_service(rights: AclAuthorizer, name: str) -> bool:
     namespace, _, service = name.rpartition("/")
     if not service or any(mark in service for mark in ".@~=*"):
         return False
-    home = namespace or split_qualified_name(service)[1]
-    return rights.actual.allows("service", "write", service) or (bool(home) and _has_namespace(rights, "service", home))
+    own_namespace = namespace or split_qualified_name(service)[1]
+    return rights.actual.allows("service", "write", service) or (
+        bool(own_namespace) and _has_namespace(rights, "service", own_namespace)
+    )
 
 
 def _as_applied(entry: ConfigEntry) -> Document:

@@ -34,7 +34,7 @@ def yield_query(query: ReadQuery[QueryResultT]) -> Steps[QueryResultT]:
     return cast(QueryResultT, (yield cast(ReadQuery[object], query)))
 
 
-def elsewhere(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
+def in_datacenter(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
     """Wrap the query generator `steps` so that its queries run in the remote `datacenter`.
 
     A query that is already addressed to a datacenter is passed on unchanged.

@@ -33,7 +33,7 @@ from mesh.peering.messages import (
     Update,
 )
 from mesh.peering.validation import SERVICE_ID_CHARS_MAX, is_too_large
-from mesh.resources.names import service_home
+from mesh.resources.names import service_namespace
 from mesh.state import queries
 from mesh.state.peerings import export_candidates, exported_name
 from mesh.state.store import Store
@@ -205,7 +205,7 @@ class Exporter:
         entries = [entry for scope in scopes for entry in store.config.in_scope(scope)] + (
             [defaults] if defaults else []
         )
-        home = service_home(name, (row.service.meta for row in applications))
+        home = service_namespace(name, (row.service.meta for row in applications))
         is_same = former is not None and former.protocol_inputs == (entries, home)
         protocol = former.protocol if former and is_same else _protocol(name, entries, home)
         watch_keys = frozenset((service_key(name), *meshed.watch_keys, *map(config_scope_key, scopes), _PROXY_DEFAULTS))

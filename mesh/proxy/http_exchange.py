@@ -632,7 +632,7 @@ class Exchange(Attempt):
                 target.undelivered(self, head, self.sent_at)
             else:
                 target.responded(self, head, self.sent_at)
-        if unreached and self._goes_elsewhere(head, ended=ended):
+        if unreached and self._retries_unreachable_app(head, ended=ended):
             return
         retries = self._again is not None or self.plan.retry is not SAFE_RULES
         if retries:
@@ -857,7 +857,7 @@ class Exchange(Attempt):
         self.trailers = ()
         return True
 
-    def _goes_elsewhere(self, head: ResponseHead, *, ended: bool) -> bool:
+    def _retries_unreachable_app(self, head: ResponseHead, *, ended: bool) -> bool:
         """Return whether a request that reached a sidecar but not its application is retried on another instance."""
         return self.plan.retry.after_failure("connect") and self.further_tries().after_response(
             head, complete=ended and self.request_ended, kind="connect"

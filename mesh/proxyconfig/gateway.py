@@ -45,7 +45,7 @@ from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.off_mesh import tls_settings
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import without_listeners
-from mesh.resources.names import home_of, labels_of
+from mesh.resources.names import labels_of, meta_namespace
 from mesh.resources.token_providers import providers_in, providers_named, with_keys
 from mesh.traffic.client_tls import ClientTls
 from mesh.traffic.credentials import Credential, CredentialRef
@@ -227,7 +227,7 @@ class GatewayRenderer:
         targets = [backend.target for one in routes.values() for backend in one.backends]
         labels = labels_of(service.service, service.meta, service.tags)
         targets += provider_labels(config, config.workload(service.service, labels, service.kind))
-        resolved = self._targets.take(config.seen_from(home_of((service.meta,))), targets, labels, datacenters)
+        resolved = self._targets.take(config.seen_from(meta_namespace((service.meta,))), targets, labels, datacenters)
         needs = _needs(gateways, resolved, (group.members[0].listener.tls for group in groups.values()))
         backends = dict(_chain_backends(groups, routes, resolved, egress_of(service, config), config))
         self._plan = _Plan(

@@ -16,7 +16,7 @@ from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.server_names import service_server_name
-from mesh.resources.names import selects, service_home, spellings
+from mesh.resources.names import selects, service_namespace, spellings
 from mesh.state.filter import Filter
 from mesh.traffic.chain import Chain, ChainTarget
 from mesh.traffic.client_tls import ClientTls
@@ -206,9 +206,11 @@ class OffMesh:
         )
         if not decision.allowed and not (decision.intention and decision.intention.audit):
             return replace(base, endpoints=(), unavailable_status=DENIED_STATUS)
-        home = service_home(group.service, (row.service.meta for row in self._instances.get(group.service, ())))
-        name = short_name(group.service, home)
-        namespace = home if name != group.service else group.namespace or egress.workload.namespace
+        own_namespace = service_namespace(
+            group.service, (row.service.meta for row in self._instances.get(group.service, ()))
+        )
+        name = short_name(group.service, own_namespace)
+        namespace = own_namespace if name != group.service else group.namespace or egress.workload.namespace
         host = f"{name}.{namespace}.svc.cluster.local"
         return self._originating(replace(base, endpoints=endpoints), self.tls(at_port), host, ())
 

@@ -16,7 +16,7 @@ from mesh.proxyconfig.endpoints import LOOPBACK
 from mesh.proxyconfig.external_listeners import ExternalListeners
 from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.upstreams import UpstreamInputs, outbound_listener
-from mesh.proxyconfig.virtual import VirtualListeners, home_in, preload_limit
+from mesh.proxyconfig.virtual import VirtualListeners, namespace_in, preload_limit
 
 LOOPBACK_V6 = "::1"
 
@@ -42,7 +42,9 @@ def outbound_listeners(
         port = proxy.transparent_proxy.outbound_listener_port or TRANSPARENT_PORT
         workload, services, out_of_scope = facts.egress.workload, facts.virtual, facts.out_of_scope
         if facts.is_unverified:
-            hidden = {row.service for row in services if not workload.may_call(row.service, home_in(row, WILDCARD))}
+            hidden = {
+                row.service for row in services if not workload.may_call(row.service, namespace_in(row, WILDCARD))
+            }
             services = tuple(row for row in services if row.service not in hidden)
             out_of_scope += tuple(sorted(hidden))
         for address in loopbacks:

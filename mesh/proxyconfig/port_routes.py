@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from mesh.model.check import ServiceHealth
 from mesh.names import fold
-from mesh.resources.names import home_of
+from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import is_http_like
 from mesh.traffic.external_hosts import shown
@@ -88,7 +88,7 @@ class ChainPorts:
                 row.service
                 for service, namespace in key
                 for row in self._instances.get(service, ())
-                if not namespace or home_of((row.service.meta,)) == namespace
+                if not namespace or meta_namespace((row.service.meta,)) == namespace
             )
         return self._ports[key]
 

@@ -31,7 +31,7 @@ from mesh.proxyconfig.port_routes import ChainPorts, PortTarget
 from mesh.proxyconfig.regions import by_region, for_policy
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.server_names import service_server_name
-from mesh.resources.names import home_of
+from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import is_http_like
 from mesh.traffic.external_hosts import is_external
@@ -338,7 +338,7 @@ class UpstreamRender:
                 self._warnings.append(f"upstream {self._name}: no prepared query has this name or ID, so calls fail")
             return selected_by(instances.query, rows)
         if instances.namespace:
-            rows = tuple(row for row in rows if home_of((row.service.meta,)) == instances.namespace)
+            rows = tuple(row for row in rows if meta_namespace((row.service.meta,)) == instances.namespace)
         if not instances.filter:
             return list(rows)
         gateways = [row for row in rows if row.service.kind == TERMINATING_KIND]  # these apply the filter themselves

@@ -34,7 +34,7 @@ from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
-from mesh.resources.names import qualified_homes, service_home
+from mesh.resources.names import qualified_namespaces, service_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import Entries
 from mesh.traffic.ports import application_port
@@ -65,17 +65,17 @@ def has_placeholders(row: VirtualIp) -> bool:
     return addresses is not None and all(ip_address(address) == address for address, _port in addresses.direct)
 
 
-def home_in(row: VirtualIp, otherwise: str) -> str:
+def namespace_in(row: VirtualIp, otherwise: str) -> str:
     """Return the namespace of a service's instances, or `otherwise` if the server is too old to report it."""
     addresses = addresses_of(row)
     if addresses is None:
         return otherwise
-    return service_home(row.service, ({"namespace": name} for name in addresses.namespaces))
+    return service_namespace(row.service, ({"namespace": name} for name in addresses.namespaces))
 
 
-def homes_in(rows: Iterable[VirtualIp]) -> dict[str, str]:
+def namespaces_in(rows: Iterable[VirtualIp]) -> dict[str, str]:
     """Return the namespaces of the services that have qualified names."""
-    return qualified_homes({fold(row.service): home_in(row, "") for row in rows if "_" in row.service})
+    return qualified_namespaces({fold(row.service): namespace_in(row, "") for row in rows if "_" in row.service})
 
 
 def virtual_services(

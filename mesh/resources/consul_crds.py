@@ -127,14 +127,14 @@ def config_entry_of(
     return {"Kind": ENTRY_KINDS[kind], "Name": entry_name, **body}
 
 
-def _destination(given: object, home: str) -> tuple[str, str]:
+def _destination(given: object, namespace: str) -> tuple[str, str]:
     if not isinstance(given, dict) or not isinstance(given.get("name"), str) or given.keys() - {"name", "namespace"}:
         raise InvalidField("spec.destination", "it must have a `name`, and may have a `namespace`")
-    is_all = given["name"] == WILDCARD and home == DEFAULT_NAMESPACE
-    return given["name"], str(given.get("namespace") or (WILDCARD if is_all else home))
+    is_all = given["name"] == WILDCARD and namespace == DEFAULT_NAMESPACE
+    return given["name"], str(given.get("namespace") or (WILDCARD if is_all else namespace))
 
 
-def _qualify(reference: Json, field: str, own_name: str, home: str, where: str) -> None:
+def _qualify(reference: Json, field: str, own_name: str, own_namespace: str, where: str) -> None:
     """Replace a reference's name and namespace with the qualified name. Without a name it means `own_name`."""
     # The decoder of entries ignores case, so another spelling would name a service that is not qualified.
     if misspelled := [key for key in reference if key != field and key.replace("_", "").lower() == field]:
@@ -143,7 +143,7 @@ def _qualify(reference: Json, field: str, own_name: str, home: str, where: str) 
         del reference["partition"]
     namespace = str(reference.pop("namespace", None) or "")
     if name := str(reference.get(field) or (own_name if namespace else "")):
-        reference[field] = _qualified(name, namespace or (WILDCARD if name == WILDCARD else home), where)
+        reference[field] = _qualified(name, namespace or (WILDCARD if name == WILDCARD else own_namespace), where)
 
 
 def _qualified(name: str, namespace: str, where: str) -> str:

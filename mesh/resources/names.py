@@ -23,9 +23,9 @@ CLUSTER_DOMAIN = ("svc", "cluster", "local")
 
 
 # The namespace of each service's instances, by folded service name. Services in `default` are omitted. The value is
-# SCATTERED if the instances are in several namespaces.
-Homes = Mapping[str, str]
-SCATTERED = ""
+# SEVERAL_NAMESPACES if the instances are in several namespaces.
+Namespaces = Mapping[str, str]
+SEVERAL_NAMESPACES = ""
 
 
 def _namespace_in(metadata: Mapping[str, str]) -> str:
@@ -33,26 +33,26 @@ def _namespace_in(metadata: Mapping[str, str]) -> str:
     return fold(metadata.get("namespace", "")) or DEFAULT_NAMESPACE
 
 
-def home_of(metadata: Iterable[Mapping[str, str]]) -> str:
-    """Return the namespace of the instances with this metadata: SCATTERED if several, `default` if there are none."""
+def meta_namespace(metadata: Iterable[Mapping[str, str]]) -> str:
+    """Return the namespace of the instances with this metadata, SEVERAL_NAMESPACES, or `default` if there are none."""
     found = set(map(_namespace_in, metadata))
-    return found.pop() if len(found) == 1 else SCATTERED if found else DEFAULT_NAMESPACE
+    return found.pop() if len(found) == 1 else SEVERAL_NAMESPACES if found else DEFAULT_NAMESPACE
 
 
-def service_home(service: str, metadata: Iterable[Mapping[str, str]]) -> str:
+def service_namespace(service: str, metadata: Iterable[Mapping[str, str]]) -> str:
     """Return the namespace of a service. One instance in the namespace of a qualified name decides for all."""
     found, (name, namespace) = tuple(metadata), split_qualified_name(service)
-    return namespace if name != service and namespace in map(_namespace_in, found) else home_of(found)
+    return namespace if name != service and namespace in map(_namespace_in, found) else meta_namespace(found)
 
 
-def is_qualified(service: str, homes: Homes) -> bool:
+def is_qualified(service: str, homes: Namespaces) -> bool:
     """Return whether a service is in the namespace that its name ends with."""
     return local_name(service, homes) != service
 
 
-def qualified_homes(homes: Homes) -> dict[str, str]:
+def qualified_namespaces(homes: Namespaces) -> dict[str, str]:
     """Return only the namespaces of the services with qualified names."""
-    return {name: home for name, home in homes.items() if is_qualified(name, homes)}
+    return {name: namespace for name, namespace in homes.items() if is_qualified(name, homes)}
 
 
 def spellings(service: ServiceRef) -> tuple[str, ...]:
@@ -62,7 +62,7 @@ def spellings(service: ServiceRef) -> tuple[str, ...]:
     return (service.name,) if other == service.name else (service.name, other)
 
 
-def reference(name: str, namespace: str, homes: Homes) -> str:
+def reference(name: str, namespace: str, homes: Namespaces) -> str:
     """Return the name that routing rules use for a service: `name`, `name_namespace` or `namespace/name`."""
     namespace = fold(namespace)
     if homes.get(fold(name), DEFAULT_NAMESPACE) == namespace:
@@ -71,7 +71,7 @@ def reference(name: str, namespace: str, homes: Homes) -> str:
     return qualified if is_qualified(qualified, homes) else f"{namespace}/{name}"
 
 
-def moved_services(before: Homes, after: Homes) -> set[str]:
+def moved_services(before: Namespaces, after: Namespaces) -> set[str]:
     """Return the case-folded names of the services whose namespace differs, and their short names."""
     moved = () if before == after else before.items() ^ after.items()
     return {one for name, namespace in moved for one in (name, short_name(name, namespace))}
@@ -103,7 +103,7 @@ class NameScope(msgspec.Struct, frozen=True):
     """The scope in which a resource names services. An unqualified name is in the resource's own namespace."""
 
     namespace: str = DEFAULT_NAMESPACE
-    homes: Homes = {}
+    homes: Namespaces = {}
 
     def service(self, name: str, namespace: str = "") -> str:
         """Return the name that routing rules use for a service, or for a peer's: `api@peer=east`."""
@@ -156,7 +156,7 @@ def selects(selector: Mapping[str, str], labels: Mapping[str, str]) -> bool:
     )
 
 
-def local_name(service: str, homes: Homes) -> str:
+def local_name(service: str, homes: Namespaces) -> str:
     """Return the name by which resources refer to a service of the catalog."""
     return short_name(service, homes.get(fold(service), DEFAULT_NAMESPACE))
 

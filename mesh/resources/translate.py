@@ -21,7 +21,7 @@ from mesh.resources.istio.delegation import Expansion, delegate_keys, expanded
 from mesh.resources.istio.service_entry import endpoint_of, outside_of
 from mesh.resources.istio.tcp_routes import connection_rules, tcp_rules
 from mesh.resources.mesh_wide import mesh_access_log, workload_of
-from mesh.resources.names import Homes, NameScope, local_name, service_of
+from mesh.resources.names import NameScope, Namespaces, local_name, service_of
 from mesh.resources.token_providers import authentication_of
 from mesh.resources.validity import SELECTING_KINDS, check_peer_authentication, check_selector
 from mesh.traffic.client_tls import BackendTls
@@ -64,7 +64,7 @@ class Translation(msgspec.Struct, frozen=True):
         return {*routed, *self.leads_to, *self.subsets, *self.policies, *self.shifts, *self.http, *self.backend_tls}
 
 
-def translate(document: Document, homes: Homes | None = None) -> Translation:
+def translate(document: Document, homes: Namespaces | None = None) -> Translation:
     """Translate a resource, given the known namespaces of services. Raise ConfigError naming an invalid field."""
     spec, scope, source = document.table, NameScope(document.namespace, homes or {}), document.origin
     if document.kind in SELECTING_KINDS:
@@ -172,7 +172,7 @@ def _tcp_route(document: Document, scope: NameScope) -> Translation:
     return Translation(source, tcp_routes=found, leads_to=led_to((), all_rules))
 
 
-def translate_or_skip(document: Document, homes: Homes | None = None) -> Translation:
+def translate_or_skip(document: Document, homes: Namespaces | None = None) -> Translation:
     """Translate a stored resource. An invalid one has no settings."""
     try:
         return translate(document, homes)
@@ -180,7 +180,7 @@ def translate_or_skip(document: Document, homes: Homes | None = None) -> Transla
         return Translation(document.origin)
 
 
-def translate_root(root: Document, delegates: Mapping[str, Document], homes: Homes) -> Translation:
+def translate_root(root: Document, delegates: Mapping[str, Document], homes: Namespaces) -> Translation:
     """Translate a valid VirtualService with the rules of its delegates, which are by resource key."""
     expansion = expanded(root, delegates)
     return replace(translate_or_skip(expansion.document, homes), delegates=delegate_keys(root), expansion=expansion)

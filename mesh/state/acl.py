@@ -25,7 +25,7 @@ from mesh.model.acl import (
 )
 from mesh.model.command import AclBootstrap, AclCopy, AclDelete, AclModeSet, AclSet
 from mesh.names import fold
-from mesh.state.acl_copies import RecentChanges, counts_elsewhere
+from mesh.state.acl_copies import RecentChanges, is_replicated
 from mesh.state.validation import require_json
 from mesh.state.watch import ACL, ACL_PERMISSIONS, WatchKey
 
@@ -188,7 +188,7 @@ class AclTable:
         self.restore_row(replace(row, create_index=index if old is None else old.create_index, modify_index=index))
 
     def _remember(self, index: int, key: AclKey, *rows: AclRow | None) -> None:
-        if any(map(counts_elsewhere, rows)):
+        if any(map(is_replicated, rows)):
             self.recent.add(index, key)
 
     def _copy(self, command: AclCopy, index: int) -> bool:

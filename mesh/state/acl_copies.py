@@ -54,16 +54,16 @@ class RecentChanges(ChangeLog[AclKey]):
     def keys(self, rows: dict[AclKey, AclRow]) -> list[AclKey]:
         """Return the sorted keys of all policies, roles and global tokens. The list is cached until one changes."""
         if self._keys is None:
-            self._keys = sorted(key for key, row in rows.items() if counts_elsewhere(row))
+            self._keys = sorted(key for key, row in rows.items() if is_replicated(row))
         return self._keys
 
 
-def counts_elsewhere(row: AclRow | None) -> bool:
+def is_replicated(row: AclRow | None) -> bool:
     """Return whether other datacenters replicate the object: a policy, a role or a global token."""
     return isinstance(row, AclPolicy | AclRole) or (isinstance(row, AclToken) and not row.is_local)
 
 
-def belongs_elsewhere(rows: dict[AclKey, AclRow], copies: set[AclKey], command: object) -> bool:
+def must_forward_write(rows: dict[AclKey, AclRow], copies: set[AclKey], command: object) -> bool:
     """Return whether an ACL write must be forwarded to the datacenter from which ACLs are replicated.
 
     Writes to policies, roles and global tokens are forwarded. The exception is an object that this datacenter created
@@ -71,7 +71,7 @@ def belongs_elsewhere(rows: dict[AclKey, AclRow], copies: set[AclKey], command: 
     """
     if isinstance(command, AclSet):
         key = key_of(command.row)
-        return key in copies or (key not in rows and counts_elsewhere(command.row))
+        return key in copies or (key not in rows and is_replicated(command.row))
     if isinstance(command, AclDelete) and command.kind in ("policy", "role", "token"):
         return any((command.kind, key) in copies or (command.kind, key) not in rows for key in command.keys)
     return False
@@ -108,7 +108,7 @@ def _changes(rows: dict[AclKey, AclRow], recent: RecentChanges, known: AclSource
         if index != sent_index and (len(found) >= PAGE_ROWS_MAX or size > PAGE_BYTES_MAX):
             break
         row = rows.get(key)
-        found[key] = row if counts_elsewhere(row) else None
+        found[key] = row if is_replicated(row) else None
         size, sent_index = size + _size(row), index
     if not found:
         return None

@@ -180,8 +180,8 @@ class _Change:
             reject_if(redirect.datacenter, f"{here} cross-datacenter resolver redirect")
             reject_if(redirect.peer, f"{here} cross-peer resolver redirect")
             for failover in body.failover.values():
-                elsewhere = any(target.datacenter for target in failover.targets)
-                reject_if(failover.datacenters or elsewhere, f"{here} cross-datacenter failover")
+                is_remote = any(target.datacenter for target in failover.targets)
+                reject_if(failover.datacenters or is_remote, f"{here} cross-datacenter failover")
 
     def _check_exported_targets(self, graph: Graph) -> None:
         """Raise ConfigError if the change routes an exported TCP service to a service that it did not use before.

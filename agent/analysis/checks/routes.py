@@ -15,7 +15,7 @@ from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.names import ServiceRef, fold
 from mesh.resources.document import document_of
 from mesh.resources.istio.binding import applies_to_sidecars
-from mesh.resources.names import DEFAULT_NAMESPACE, Homes, home_of
+from mesh.resources.names import DEFAULT_NAMESPACE, Namespaces, meta_namespace
 from mesh.resources.translate import Translation, translate_or_skip
 from mesh.traffic.external_hosts import is_external, shown
 from mesh.traffic.graph import by_name
@@ -31,14 +31,16 @@ async def route_findings(backend: Backend, entries: Iterable[ConfigEntry], membe
     resources = by_name(entry for entry in entries if entry.kind == RESOURCE)
     translations = await computed(resources, partial(_translated, resources.values(), {}))
     located = Located(backend)
-    if homes := await located.read_named(one for named in translations for one in named.services):
-        translations = await computed(resources, partial(_translated, resources.values(), homes))
+    if namespaces := await located.read_named(one for named in translations for one in named.services):
+        translations = await computed(resources, partial(_translated, resources.values(), namespaces))
     older = [node for node, tags in members.items() if release_of(tags) != "current"] if translations else []
     found = [
         config_finding(code, str(translation.source), text, advice)
         for translation in translations
         for service in sorted(translation.services)
-        for code, text, advice in _problems(translation, service, homes, located.instances.get(service.name, ()), older)
+        for code, text, advice in _problems(
+            translation, service, namespaces, located.instances.get(service.name, ()), older
+        )
     ]
     if older:
         text = f"callers on {some_names(older)} have an older agent, which skips the rules that delegate"
@@ -48,29 +50,33 @@ async def route_findings(backend: Backend, entries: Iterable[ConfigEntry], membe
     return found
 
 
-def _translated(entries: Iterable[ConfigEntry], homes: Homes) -> list[Translation]:
+def _translated(entries: Iterable[ConfigEntry], namespaces: Namespaces) -> list[Translation]:
     """Return the translations that concern services. Only those for sidecars keep their delegates."""
     found = []
     for document in map(document_of, entries):
-        one = translate_or_skip(document, homes)
+        one = translate_or_skip(document, namespaces)
         found.append(replace(one, delegates=()) if one.delegates and not applies_to_sidecars(document.table) else one)
     return [one for one in found if one.services or one.delegates]
 
 
 def _problems(
-    translation: Translation, service: ServiceRef, qualified: Homes, rows: Sequence[ServiceHealth], older: Sequence[str]
+    translation: Translation,
+    service: ServiceRef,
+    qualified: Namespaces,
+    rows: Sequence[ServiceHealth],
+    older: Sequence[str],
 ) -> Iterator[tuple[str, str, str]]:
     name, meant = shown(service.name), service.namespace or qualified.get(fold(service.name), DEFAULT_NAMESPACE)
-    homes = {home_of((row.service.meta,)) for row in rows}
+    namespaces = {meta_namespace((row.service.meta,)) for row in rows}
     configured = (*translation.routes, *translation.parts, *translation.tcp_routes, *translation.subsets)
-    if rows and meant not in homes:
+    if rows and meant not in namespaces:
         yield (
             WRONG_NAMESPACE,
-            f"{name} is in the namespace {min(homes)}, not in {meant}",
-            in_namespace(name, min(homes)),
+            f"{name} is in the namespace {min(namespaces)}, not in {meant}",
+            in_namespace(name, min(namespaces)),
         )
-    elif len(homes) > 1 and service in configured:
-        text = f"{name} has instances in {some_names(homes)}, so only callers in {meant} follow this resource"
+    elif len(namespaces) > 1 and service in configured:
+        text = f"{name} has instances in {some_names(namespaces)}, so only callers in {meant} follow this resource"
         yield "shared-name", text, "other callers reach all instances: give the services different names"
     if older and (effect := _effect_at_older_callers(translation, service, rows)):
         text = f"callers of {name} on {some_names(older)} have an older agent, which {effect}"

@@ -21,7 +21,7 @@ from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.proxyconfig.off_mesh import gateway_service, originates, other_spellings
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
-from mesh.resources.names import home_of
+from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, Instances, compile_chain
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.traffic.external_hosts import is_external, shown
@@ -220,9 +220,9 @@ def _of_chains(
 
 def _advice_for_no_instances(wanted: Instances, instances: Mapping[str, Sequence[ServiceHealth]]) -> str:
     name, rows = wanted.service, instances[wanted.service]
-    elsewhere = sorted({home_of((row.service.meta,)) for row in rows} - {wanted.namespace})
-    if wanted.namespace and elsewhere:
-        return f"{name} is in the namespace {elsewhere[0]}: {in_namespace(name, elsewhere[0])}"
+    other_namespaces = sorted({meta_namespace((row.service.meta,)) for row in rows} - {wanted.namespace})
+    if wanted.namespace and other_namespaces:
+        return f"{name} is in the namespace {other_namespaces[0]}: {in_namespace(name, other_namespaces[0])}"
     return "register an instance" + (", or check the instances' `version` metadata" if wanted.filter else "")
 
 

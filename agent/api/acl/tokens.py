@@ -203,8 +203,8 @@ class TokensApi(AclFamily):
         try:
             source = (await self._copies(AclCopyCall())).datacenter
             if source:
-                elsewhere = self._backend(request).in_datacenter(source)
-                there = (await elsewhere.read(ListAcl("token", accessor), ReadOptions())).value
+                source_backend = self._backend(request).in_datacenter(source)
+                there = (await source_backend.read(ListAcl("token", accessor), ReadOptions())).value
                 secrets = {row.accessor: row.secret for row in there if isinstance(row, AclToken)}
         except MeshError as error:
             _LOG.debug("cannot fetch the secrets of replicated tokens: %s", error)

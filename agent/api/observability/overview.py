@@ -30,8 +30,8 @@ from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.query import GetAclMode, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold
-from mesh.proxyconfig.virtual import homes_in
-from mesh.resources.names import Homes
+from mesh.proxyconfig.virtual import namespaces_in
+from mesh.resources.names import Namespaces
 from mesh.traffic.graph import by_name, protocol_of
 from mesh.traffic.service_resources import service_label
 
@@ -97,7 +97,7 @@ class OverviewApi(StateFamily):
         self._security = security
         self._runtime = runtime
         self._compiler = ConfigCompiler()
-        self._compiled: tuple[tuple[list[ConfigEntry], Homes], EffectiveConfig] = ([], {}), EffectiveConfig()
+        self._compiled: tuple[tuple[list[ConfigEntry], Namespaces], EffectiveConfig] = ([], {}), EffectiveConfig()
 
     @route(
         "GET /v1/mesh/overview",
@@ -135,12 +135,12 @@ class OverviewApi(StateFamily):
         for query in _PROTOCOLS:
             found += await self._cached(request, query)
         has_resources = any(entry.kind == RESOURCE for entry in found)
-        homes = homes_in(await self._cached(request, MESH_SERVICES)) if has_resources else {}
+        namespaces = namespaces_in(await self._cached(request, MESH_SERVICES)) if has_resources else {}
         known, config = self._compiled
-        if (found, homes) != known:
+        if (found, namespaces) != known:
             stored = by_name(found)
-            config = await computed(stored, partial(self._compiler.compile, stored, homes))
-            self._compiled = (found, homes), config
+            config = await computed(stored, partial(self._compiler.compile, stored, namespaces))
+            self._compiled = (found, namespaces), config
         return config
 
     async def _cached(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> QueryResultT:

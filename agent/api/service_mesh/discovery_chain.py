@@ -6,7 +6,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from agent.analysis.located import LOOKED_AT_MAX, Located, homes_of
+from agent.analysis.located import LOOKED_AT_MAX, Located, namespaces_of
 from agent.analysis.routing import Routing, destination_services, routing
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
@@ -94,13 +94,15 @@ class DiscoveryChainApi(StateFamily):
         ports = ServicePorts(row.service for row in located.instances[service])
         describe = partial(routing, service, ports, caller_namespace=namespace, datacenter=self._datacenter)
         while True:  # the namespaces of the destinations decide which resources refer to them
-            homes = located.homes
+            namespaces = located.homes
             try:
-                found, _entries, metas = await compile_in_scopes(self._agents_own, service, describe, homes, options)
+                found, _entries, metas = await compile_in_scopes(
+                    self._agents_own, service, describe, namespaces, options
+                )
             except ConfigError as error:
                 raise Refused(f"the routing configuration of {service} is invalid: {error}") from error
             await located.read(destination_services(found)[: max(0, LOOKED_AT_MAX - len(located.instances))])
-            if located.homes == homes:
+            if located.homes == namespaces:
                 return found, metas
 
     async def _chain(
@@ -114,7 +116,7 @@ class DiscoveryChainApi(StateFamily):
         compiler = partial(compile_graph, service, datacenter=datacenter, overrides=overrides)
         try:
             graph, entries, metas = await compile_in_scopes(
-                self._agents_own, service, compiler, homes_of({service: instances.value}), options
+                self._agents_own, service, compiler, namespaces_of({service: instances.value}), options
             )
         except ConfigError as error:
             raise Refused(f"failed to compile discovery chain: {error}") from error

@@ -213,7 +213,7 @@ class ResourcesApi(StateFamily):
             raise _located(error, changes) from error
         written = _written(changes)
         subsets = await undefined_subsets(self._backend(request), written)
-        elsewhere = await self._route_notes(request, written)
+        route_notes = await self._route_notes(request, written)
         effects = await self._effects(request, [accepted.entry for accepted, change in changes if change != "skipped"])
         if written and not request.params.flag("dry-run"):
             at_s = self._runtime.unix_time_s()
@@ -224,7 +224,7 @@ class ResourcesApi(StateFamily):
                 log_notices(accepted.name, list(filter(is_about_no_effect, accepted.notes)))
         result: AppliedResources = {
             "Resources": [
-                _applied_json(accepted, change, notes, subsets, elsewhere, effects) for accepted, change in changes
+                _applied_json(accepted, change, notes, subsets, route_notes, effects) for accepted, change in changes
             ],
             "LeftOut": [str(fault) for fault in reading.faults],
             "Skipped": [str(note) for note in reading.skipped],

@@ -39,8 +39,8 @@ def admit(acceptor: Acceptor, reactor: Reactor, port: int, peer: str) -> bool:
     metrics = acceptor.metrics
     metrics.connections += 1
     row = acceptor.row
-    elsewhere = 0 if row is None else row.elsewhere(CONNECTIONS)
-    if metrics.active + elsewhere >= acceptor.connections_max:
+    other_workers = 0 if row is None else row.elsewhere(CONNECTIONS)
+    if metrics.active + other_workers >= acceptor.connections_max:
         metrics.overflow += 1
         text = "port %d: rejected a connection from %s: the limit of %d open connections is reached"
         reactor.repeats.warning("overflow", text, port, peer, acceptor.connections_max)

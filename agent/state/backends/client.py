@@ -15,7 +15,7 @@ from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, ElsewhereCall
 from agent.rpc.failures import unknown_to_server
 from agent.state.backends.asking import Datacenter
 from agent.state.backends.formats import require_known_by_living
-from agent.state.backends.remote import RETRY_S_MIN, ElsewhereBackend, RemoteBackend
+from agent.state.backends.remote import RETRY_S_MIN, RemoteBackend, RemoteDatacenterBackend
 from agent.state.request_limits import CallRate
 from agent.subscriptions.views import Views
 from agent.system.backoff import Backoff
@@ -129,14 +129,14 @@ class ClientBackend(RemoteBackend):
         """Return a backend for the named datacenter, which may be the local one."""
         if name == self._servers.datacenter:
             return self
-        elsewhere = ElsewhereBackend(
-            name, self._call_elsewhere, home=self, hold_s=self._hold_s, wan_addresses=self._wan_addresses
+        remote_backend = RemoteDatacenterBackend(
+            name, self._call_remote_datacenter, home=self, hold_s=self._hold_s, wan_addresses=self._wan_addresses
         )
         if self._principal.prepared:
-            elsewhere = elsewhere.for_prepared(self._principal.prepared)
-        return elsewhere if self._principal.token is None else elsewhere.on_behalf(self._principal.token)
+            remote_backend = remote_backend.for_prepared(self._principal.prepared)
+        return remote_backend if self._principal.token is None else remote_backend.on_behalf(self._principal.token)
 
-    async def _call_elsewhere(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
+    async def _call_remote_datacenter(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
         return await self._call(CALLS.encode(call), timeout_s=timeout_s, repeatable=repeatable)
 
     async def _call(self, body: bytes, *, timeout_s: float, repeatable: bool = True) -> bytes:

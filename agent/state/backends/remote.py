@@ -118,20 +118,20 @@ class RemoteBackend(RpcBackend):
         return None
 
 
-class SendElsewhere(Protocol):
+class SendToDatacenter(Protocol):
     """A function that sends a call to another datacenter through a local server."""
 
     async def __call__(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes: ...
 
 
-class ElsewhereBackend(RemoteBackend):
+class RemoteDatacenterBackend(RemoteBackend):
     """A backend that reads and writes the state of a remote datacenter.
 
     A call raises UnknownDatacenter if that datacenter is unknown, and DatacenterAway if its servers are unreachable.
     """
 
     def __init__(
-        self, datacenter: str, send: SendElsewhere, *, home: Datacenter, hold_s: float, wan_addresses: bool
+        self, datacenter: str, send: SendToDatacenter, *, home: Datacenter, hold_s: float, wan_addresses: bool
     ) -> None:
         """Create the backend for the remote `datacenter`. `home` is the local datacenter's backend.
 
@@ -140,7 +140,7 @@ class ElsewhereBackend(RemoteBackend):
         super().__init__(hold_s)
         self._datacenter = datacenter
         self._send = send
-        self._home = home
+        self._local_datacenter = home
         self._wan_addresses = wan_addresses
 
     async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
@@ -151,12 +151,12 @@ class ElsewhereBackend(RemoteBackend):
     def on_behalf(self, token: str) -> Self:
         """Return a backend whose calls are authorized and filtered with this ACL token."""
         found = super().on_behalf(token)
-        found._home = self._home.on_behalf(token)
+        found._local_datacenter = self._local_datacenter.on_behalf(token)
         return found
 
     def in_datacenter(self, name: str) -> Datacenter:
         """Return a backend for the named datacenter, which may be the local one."""
-        return self._home.in_datacenter(name)
+        return self._local_datacenter.in_datacenter(name)
 
     async def _call(self, body: bytes, *, timeout_s: float, repeatable: bool = True) -> bytes:
         call = ElsewhereCall(self._datacenter, body)

@@ -47,7 +47,7 @@ from agent.state.backends.edge_board import EdgeBoard
 from agent.state.backends.leader_calls import LeaderCalls
 from agent.state.backends.pools import Pools
 from agent.state.backends.reads import WAIT_S_MAX, LocalReads
-from agent.state.backends.remote import ElsewhereBackend
+from agent.state.backends.remote import RemoteDatacenterBackend
 from agent.state.backends.remote_servers import RemoteServers
 from agent.state.backends.writes import LocalWrites
 from agent.state.guard import OPEN, Guard
@@ -57,7 +57,7 @@ from agent.state.request_limits import RequestLimits
 from agent.state.usage_reports import UsageBoard
 from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.telemetry import Metrics
-from mesh.acl.agents import ANY_NODE, ELSEWHERE
+from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.commands import writer_of
 from mesh.acl.rights import ALLOW_ALL, AclAuthorizer, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
@@ -75,7 +75,7 @@ from mesh.model.query import (
 )
 
 # Timeout for relaying to another datacenter. It is generous, because the caller's own timeout cancels the call.
-ELSEWHERE_S = WAIT_S_MAX * (1 + WAIT_JITTER_SHARE) + 2 * RPC_TIMEOUT_S
+REMOTE_DATACENTER_S = WAIT_S_MAX * (1 + WAIT_JITTER_SHARE) + 2 * RPC_TIMEOUT_S
 
 WRITE_ATTEMPTS_MAX = 16  # a write is authorized again if the entry that it replaces has changed
 
@@ -338,12 +338,12 @@ class ServerBackend(RpcBackend):
         """Return a backend for the named datacenter, which may be the local one."""
         if name == self._datacenter:
             return self
-        elsewhere = ElsewhereBackend(
-            name, self._call_elsewhere, home=self, hold_s=self._leader.hold_s, wan_addresses=self._wan_addresses
+        remote_backend = RemoteDatacenterBackend(
+            name, self._call_remote_datacenter, home=self, hold_s=self._leader.hold_s, wan_addresses=self._wan_addresses
         )
-        return elsewhere if self._principal.token is None else elsewhere.on_behalf(self._principal.token)
+        return remote_backend if self._principal.token is None else remote_backend.on_behalf(self._principal.token)
 
-    async def _call_elsewhere(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
+    async def _call_remote_datacenter(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
         """Send a call to another datacenter. As in Consul, a local token stays here, and the caller is anonymous."""
         request = CALLS.decode(call.body)
         if not self._guard.is_local(request.asker):
@@ -442,9 +442,9 @@ class ServerBackend(RpcBackend):
             request = CALLS.decode(call.body)
             if request.asker.prepared:  # the remote datacenter does not have this prepared query
                 call = replace(call, body=CALLS.encode(request.said_by(self._guard.of_prepared(request.asker))))
-            return await self._call_elsewhere(call, timeout_s=ELSEWHERE_S, repeatable=False)
+            return await self._call_remote_datacenter(call, timeout_s=REMOTE_DATACENTER_S, repeatable=False)
         request = CALLS.decode(call.body)
         if isinstance(request, _LOCAL_ONLY):
             # In particular, a datacenter's CA signs certificates only for its own agents.
             raise Refused(f"{type(request).__name__} is for the agents of datacenter {call.datacenter} only")
-        return await self._handle_call(request.said_by(replace(request.asker, agent=ELSEWHERE)))
+        return await self._handle_call(request.said_by(replace(request.asker, agent=REMOTE_DATACENTER)))

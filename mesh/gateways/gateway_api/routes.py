@@ -17,7 +17,7 @@ from mesh.resources.gateway_api.backends import backend_references, backend_targ
 from mesh.resources.gateway_api.http_route import ranked_rules
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.gateway_api.tcp_route import weighted_targets
-from mesh.resources.names import Homes, NameScope
+from mesh.resources.names import NameScope, Namespaces
 from mesh.traffic.fields import Table
 from mesh.traffic.route import Redirect, Rule
 from mesh.traffic.service_resources import parse_target, service_label
@@ -43,7 +43,7 @@ class Route:
     `problem` is set if the route cannot be translated, and `unresolved` if one of its backends must not be used.
     """
 
-    def __init__(self, document: Document, references: References, homes: Homes) -> None:
+    def __init__(self, document: Document, references: References, homes: Namespaces) -> None:
         self.document, self.source = document, document.origin
         self.parents: tuple[ParentRef, ...] = ()
         self.hostnames: tuple[str, ...] = ()
@@ -62,18 +62,18 @@ class Route:
         targets = (one for one in self._resolved if isinstance(one, str))
         self.services = tuple(dict.fromkeys(service_label(parse_target(one)[0]) for one in targets))
 
-    def resolves_alike(self, references: References, homes: Homes) -> bool:
+    def resolves_alike(self, references: References, homes: Namespaces) -> bool:
         """Return whether other grants and namespaces leave the route as it is."""
         return self._resolved == [self._resolve(one, references, homes) for one in self._backends]
 
-    def _translate(self, references: References, homes: Homes) -> None:
+    def _translate(self, references: References, namespaces: Namespaces) -> None:
         document, spec = self.document, self.document.table
         self.parents = tuple(_parent_ref(one, document.namespace) for one in gateway_parents(spec))
         if not self.parents:
             return
         self.hostnames = tuple(dict.fromkeys(spec.texts("hostnames"))) or (ANY_HOST,)
         backends = [backend for _keys, backend in backend_references(spec)]
-        self._resolved = [self._resolve(one, references, homes) for one in backends]
+        self._resolved = [self._resolve(one, references, namespaces) for one in backends]
         self._backends = backends
         targets = {one.where: found for one, found in zip(backends, self._resolved, strict=True)}
 
@@ -94,14 +94,14 @@ class Route:
         elif named:  # the first rule takes all connections
             self.connections = TcpRule(weighted_targets(named[0][1], target_of), named[0][0])
 
-    def _resolve(self, backend: Table, references: References, homes: Homes) -> str | Problem:
+    def _resolve(self, backend: Table, references: References, namespaces: Namespaces) -> str | Problem:
         name, namespace = backend.text("name"), backend.text("namespace") or self.source.namespace
         if is_hostname(backend):  # `exportTo` of its ServiceEntry decides who may use it
-            return backend_target(NameScope(namespace, homes), backend)
+            return backend_target(NameScope(namespace, namespaces), backend)
         if not is_service(backend):
             return Problem("InvalidKind", f"the backend {name} is not a Service of the core API group")
         service = Source("Service", name.rpartition(".")[2], namespace)
-        return references.denial(self.source, service) or backend_target(NameScope(namespace, homes), backend)
+        return references.denial(self.source, service) or backend_target(NameScope(namespace, namespaces), backend)
 
     def _at_gateway(self, rules: Iterator[RankedRule], name: str) -> Iterator[RankedRule]:
         """Yield the rules so that gRPC and HTTP can share a host: the calls are matched first, and nothing else is."""

@@ -17,7 +17,7 @@ from mesh.resources.istio.binding import RULE_FIELDS, bound_gateways, gateway_ho
 from mesh.resources.istio.gateway import ANY_NAMESPACE, Server
 from mesh.resources.istio.tcp_routes import connection_rules
 from mesh.resources.istio.virtual_service import rules_of
-from mesh.resources.names import Homes, NameScope
+from mesh.resources.names import NameScope, Namespaces
 from mesh.resources.translate import Translation, led_to, translate
 from mesh.traffic.external_hosts import is_external
 from mesh.traffic.route import Rule, VirtualHost
@@ -45,7 +45,7 @@ class Attachment(NamedTuple):
 class BoundRoute:
     """A VirtualService that names Gateways. Its `attachments` and `status` are as of the last call of `attach`."""
 
-    def __init__(self, document: Document, translation: Translation, homes: Homes) -> None:
+    def __init__(self, document: Document, translation: Translation, homes: Namespaces) -> None:
         document = translation.expansion.document if translation.expansion else document
         self.translation = translation
         self.attachments: tuple[Attachment, ...] = ()

@@ -26,9 +26,10 @@ def confined(kind: str, namespace: str, spec: Json, cluster: Cluster) -> Json:
     takes_calls = kind == "ServiceEntry" or (kind == "VirtualService" and applies_to_sidecars(Table(spec, "spec")))
     if takes_calls and not set(spec.get("exportTo") or ("*",)) <= {".", namespace}:
         for host in values_at(spec, "hosts"):
-            if (home := _namespace_of(host, cluster)) not in ("", namespace):
+            if (own_namespace := _namespace_of(host, cluster)) not in ("", namespace):
                 raise ConfigError(
-                    f"spec.hosts: {host} is a service of the namespace {home}; create this resource there, or set "
+                    f"spec.hosts: {host} is a service of the namespace {own_namespace}; create this resource "
+                    f"there, or set "
                     f'`exportTo: ["."]` to apply it only to the callers in {namespace}'
                 )
     return spec

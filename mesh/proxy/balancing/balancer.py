@@ -241,8 +241,8 @@ class Balancer(Generic[E]):
         if endpoint is None or not _has(tried, endpoint):
             return endpoint
         # Search the untried endpoints of the same level first, then the other levels in order.
-        home = next(level for level, hosts in enumerate(self._hosts) if _has(hosts, endpoint))
-        for level in sorted(range(len(self._hosts)), key=lambda level: level != home):
+        preferred_level = next(level for level, hosts in enumerate(self._hosts) if _has(hosts, endpoint))
+        for level in sorted(range(len(self._hosts)), key=lambda level: level != preferred_level):
             rest = tuple(each for each in self._hosts[level] if not _has(tried, each))
             if rest:
                 return self._picker(level, rest, now)(now, request_hash)

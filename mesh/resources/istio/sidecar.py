@@ -7,7 +7,7 @@ from typing import Final
 from mesh.errors import ConfigError
 from mesh.model.intention import WILDCARD
 from mesh.names import fold, short_name
-from mesh.resources.names import CLUSTER_DOMAIN, ROOT_NAMESPACE, SCATTERED, service_of
+from mesh.resources.names import CLUSTER_DOMAIN, ROOT_NAMESPACE, SEVERAL_NAMESPACES, service_of
 from mesh.traffic.fields import Table
 
 # Pairs of a namespace and a host. The host is a service's name, an external name, or a pattern that starts with `*`.
@@ -55,7 +55,10 @@ def includes_service(scope: EgressScope, service: str, namespace: str) -> bool:
 
     A service with instances in several namespaces is hidden by an exclusion for any of them.
     """
-    names, is_anywhere = {fold(service), short_name(fold(service), namespace)}, namespace in (WILDCARD, SCATTERED)
+    names, is_anywhere = (
+        {fold(service), short_name(fold(service), namespace)},
+        namespace in (WILDCARD, SEVERAL_NAMESPACES),
+    )
 
     def matches(wanted: str, host: str, name: str) -> bool:
         if is_anywhere:

@@ -10,7 +10,7 @@ import trio.testing
 from agent.gossip import servers as membership
 from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, ApplyCall, ElsewhereCall, SignLeafCall, StatusCall, decode_result
-from agent.state.backends.remote import ElsewhereBackend
+from agent.state.backends.remote import RemoteDatacenterBackend
 from agent.state.backends.remote_servers import RemoteServers
 from agent.telemetry import Metrics
 from mesh.errors import DatacenterAway, OutcomeUnknown, Refused, UnknownDatacenter, Unreachable
@@ -109,7 +109,7 @@ async def another_datacenter(*behaviours):
             remote.handle_event(MemberJoined(member(f"s{number}.dc2", server.port, dc="dc2")))
         order = [int(node_id[4]) for node_id in remote._lists["dc2"]._order]
         yield (
-            ElsewhereBackend("dc2", remote.call, home=None, hold_s=1.0, wan_addresses=False),
+            RemoteDatacenterBackend("dc2", remote.call, home=None, hold_s=1.0, wan_addresses=False),
             remote,
             [flaky[number] for number in order],
         )

@@ -7,7 +7,7 @@ from mesh.effective.conflicts import conflicts, scope_notes
 from mesh.errors import ConfigError
 from mesh.model.config_entry import ConfigEntry
 from mesh.resources.document import Document, entry_of
-from mesh.resources.names import SCATTERED, labels_of
+from mesh.resources.names import SEVERAL_NAMESPACES, labels_of
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
 from mesh.traffic.graph_change import check_effects
@@ -155,7 +155,7 @@ def test_a_stored_value_of_the_wrong_type_is_ignored():
 def test_a_name_in_several_namespaces_is_routed_if_only_one_of_them_has_routes(protocol):
     entries = by_name([ConfigEntry("service-defaults", "api", {"Protocol": protocol})])
     billing = resource("DestinationRule", "billing", host="api")
-    config = effective(entries, [virtual_service("shop"), billing], {"api": SCATTERED})
+    config = effective(entries, [virtual_service("shop"), billing], {"api": SEVERAL_NAMESPACES})
     for caller, target in (("shop", "v1.shop/api"), ("billing", "billing/api")):
         (rule,) = compile_chain("api", config.seen_from(caller), datacenter="dc1").routes.hosts[0].rules
         assert rule.action.targets[0].target == target

@@ -16,7 +16,7 @@ from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.proxyconfig.chain_validation import servable_chain
 from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
-from mesh.resources.names import home_of
+from mesh.resources.names import meta_namespace
 from mesh.traffic.credentials import Credential
 from mesh.wire import Codec
 from tests.support.credentials.secrets import CHAIN, KEY_PEM
@@ -74,7 +74,7 @@ class Agent:
 
     def compile(self):
         found = {name: rows for name, rows in self._catalog.sidecars.items() if rows}
-        homes = {name: home_of(row.service.meta for row in rows) for name, rows in found.items()}
+        homes = {name: meta_namespace(row.service.meta for row in rows) for name, rows in found.items()}
         self._gateways.set_mesh_services(frozenset(found))
         config = self._configs.compile(self._catalog.entries, homes)
         return config, self._gateways.compile(config)

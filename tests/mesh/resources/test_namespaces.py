@@ -4,7 +4,7 @@ import pytest
 
 from agent.definitions.resources import read_resources
 from mesh.model.config_entry import ConfigEntry
-from mesh.resources.names import SCATTERED, home_of
+from mesh.resources.names import SEVERAL_NAMESPACES, meta_namespace
 from mesh.traffic.chain import Instances, compile_chain
 from mesh.traffic.graph import by_name
 from tests.support.resources.effective import effective
@@ -91,13 +91,13 @@ def test_entries_stored_for_the_bare_name_apply_in_every_namespace():
 def test_a_name_in_several_namespaces_resolves_to_the_callers_own():
     text = "---".join(ROUTE.format(host="orders", namespace=one, to="orders") for one in ("shop", "billing"))
     for caller in ("shop", "billing"):
-        found = chain(text, homes={"orders": SCATTERED}, caller=caller)
+        found = chain(text, homes={"orders": SEVERAL_NAMESPACES}, caller=caller)
         assert targets(found) == {f"v1.{caller}/orders": ("orders", caller)}
-    others = chain(text, homes={"orders": SCATTERED}, caller="reports")
+    others = chain(text, homes={"orders": SEVERAL_NAMESPACES}, caller="reports")
     assert (others.routes.hosts, others.target.instances) == ((), (Instances("orders"),))
 
 
 def test_the_namespaces_of_instances_are_found():
-    assert home_of([]) == home_of([{}, {"namespace": "default"}]) == "default"
-    assert home_of([{"namespace": "shop"}]) == "shop"
-    assert home_of([{}, {"namespace": "shop"}]) == SCATTERED
+    assert meta_namespace([]) == meta_namespace([{}, {"namespace": "default"}]) == "default"
+    assert meta_namespace([{"namespace": "shop"}]) == "shop"
+    assert meta_namespace([{}, {"namespace": "shop"}]) == SEVERAL_NAMESPACES

@@ -23,7 +23,7 @@ from mesh.model.acl import (
 from mesh.model.command import AclBootstrap, AclDelete, AclSet, Change
 from mesh.state import acl_copies, snapshot
 from mesh.state.acl import AclTable
-from mesh.state.acl_copies import Copying, RecentChanges, belongs_elsewhere, next_updates
+from mesh.state.acl_copies import Copying, RecentChanges, must_forward_write, next_updates
 from mesh.state.store import Store
 
 IDS = ("1", "2", "3", "4", "5")
@@ -121,7 +121,7 @@ def test_a_secondary_converges_to_the_primary(steps: list[tuple[str, Change]], m
             case "there":
                 there.write(command)
             case "here":
-                is_there = belongs_elsewhere(here.table.rows, here.table.copies, command)
+                is_there = must_forward_write(here.table.rows, here.table.copies, command)
                 (there if is_there else here).write(command)
             case "follow":
                 follow_once(copying, here, there)
@@ -130,7 +130,7 @@ def test_a_secondary_converges_to_the_primary(steps: list[tuple[str, Change]], m
                 there.restart()
                 copying = Copying()
     follow(here, there, copying)
-    shared = {key for key, row in there.table.rows.items() if acl_copies.counts_elsewhere(row)}
+    shared = {key for key, row in there.table.rows.items() if acl_copies.is_replicated(row)}
     assert here.table.copies == shared
     for key in shared:
         row = there.table.rows[key]

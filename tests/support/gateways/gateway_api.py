@@ -13,7 +13,7 @@ from mesh.gateways.status import is_problem
 from mesh.model.config_entry import ConfigEntry
 from mesh.resources.gateway_api.parents import GROUP, ROUTE_KINDS
 from mesh.resources.kinds import Kind
-from mesh.resources.names import Homes
+from mesh.resources.names import Namespaces
 from mesh.traffic.graph import by_name
 from mesh.traffic.sources import Source
 
@@ -64,7 +64,7 @@ def read(*manifests: Manifest) -> Reading:
 class Cluster:
     """Stored resources and their compilers. Each manifest is newer than those before it."""
 
-    def __init__(self, *manifests: Manifest | ConfigEntry, homes: Homes | None = None) -> None:
+    def __init__(self, *manifests: Manifest | ConfigEntry, homes: Namespaces | None = None) -> None:
         self.homes = homes
         self.entries: dict[tuple[str, str], ConfigEntry] = {}
         self._index = 0

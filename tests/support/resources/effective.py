@@ -5,10 +5,12 @@ from collections.abc import Iterable
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.model.config_entry import ConfigEntry
-from mesh.resources.names import Homes
+from mesh.resources.names import Namespaces
 from mesh.traffic.effective import Entries
 from mesh.traffic.graph import by_name
 
 
-def effective(entries: Entries, resources: Iterable[ConfigEntry] = (), homes: Homes | None = None) -> EffectiveConfig:
+def effective(
+    entries: Entries, resources: Iterable[ConfigEntry] = (), homes: Namespaces | None = None
+) -> EffectiveConfig:
     return ConfigCompiler().compile({**entries, **by_name(resources)}, homes)
