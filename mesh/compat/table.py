@@ -640,6 +640,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "target_policies": "mesh.compat.entry_tables:target_policies",
         "tls_options": "mesh.compat.entry_tables:tls_options",
     },
+    "mesh.gossip.broadcast": {"Rumour": "mesh.gossip.broadcast:QueuedBroadcast"},
     "mesh.gossip.internal_queries": {"KeyAnswer": "mesh.gossip.internal_queries:KeyResponse"},
     "mesh.gossip.queries": {"ANSWER_BYTES_MAX": "mesh.gossip.queries:RESPONSE_BYTES_MAX"},
     "mesh.gossip.query_messages": {"Answer": "mesh.gossip.query_messages:QueryResponse"},

@@ -19,7 +19,7 @@ def retransmit_limit(*, multiplier: int, members: int) -> int:
     return multiplier * math.ceil(math.log10(members + 1))
 
 
-class Rumour(msgspec.Struct, eq=False):
+class QueuedBroadcast(msgspec.Struct, eq=False):
     """A gossip message in the broadcast queue, with the number of times that it has been sent.
 
     `token` is an optional ID. The queue returns it when the message leaves the queue, so the caller can be notified.
@@ -36,8 +36,8 @@ class BroadcastQueue:
 
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._tiers: dict[int, dict[Hashable, Rumour]] = {}
-        self._by_key: dict[Hashable, Rumour] = {}
+        self._tiers: dict[int, dict[Hashable, QueuedBroadcast]] = {}
+        self._by_key: dict[Hashable, QueuedBroadcast] = {}
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -53,9 +53,9 @@ class BroadcastQueue:
         replaced = self._by_key.get(key)
         if replaced is not None:
             self._remove(replaced)
-        rumour = Rumour(key, message, token)
-        self._by_key[key] = rumour
-        self._tiers.setdefault(0, {})[key] = rumour
+        broadcast = QueuedBroadcast(key, message, token)
+        self._by_key[key] = broadcast
+        self._tiers.setdefault(0, {})[key] = broadcast
         return replaced.token if replaced is not None else None
 
     def take(self, *, bytes_free: int, part_bytes: int, parts_max: int, limit: int) -> tuple[list[bytes], list[int]]:
@@ -68,27 +68,27 @@ class BroadcastQueue:
         """
         if not self._by_key:
             return [], []
-        chosen: list[Rumour] = []
+        chosen: list[QueuedBroadcast] = []
         for tier in sorted(self._tiers):
             misfits = 0
-            for rumour in self._newest_first(tier):
+            for broadcast in self._newest_first(tier):
                 if len(chosen) >= parts_max or bytes_free <= part_bytes or misfits >= _MISFITS_MAX:
                     break
-                if len(rumour.message) + part_bytes > bytes_free:
+                if len(broadcast.message) + part_bytes > bytes_free:
                     misfits += 1
                     continue
-                bytes_free -= len(rumour.message) + part_bytes
-                chosen.append(rumour)
+                bytes_free -= len(broadcast.message) + part_bytes
+                chosen.append(broadcast)
         finished: list[int] = []
-        for rumour in chosen:
-            self._remove(rumour)
-            rumour.transmits += 1
-            if rumour.transmits < limit:
-                self._by_key[rumour.key] = rumour
-                self._tiers.setdefault(rumour.transmits, {})[rumour.key] = rumour
-            elif rumour.token is not None:
-                finished.append(rumour.token)
-        return [rumour.message for rumour in chosen], finished
+        for broadcast in chosen:
+            self._remove(broadcast)
+            broadcast.transmits += 1
+            if broadcast.transmits < limit:
+                self._by_key[broadcast.key] = broadcast
+                self._tiers.setdefault(broadcast.transmits, {})[broadcast.key] = broadcast
+            elif broadcast.token is not None:
+                finished.append(broadcast.token)
+        return [queued.message for queued in chosen], finished
 
     def prune(self, retained_max: int) -> tuple[int, list[int]]:
         """Drop the most-sent messages until at most `retained_max` remain in the queue.
@@ -98,19 +98,19 @@ class BroadcastQueue:
         dropped, tokens = 0, []
         while len(self._by_key) > retained_max:
             tier = self._tiers[max(self._tiers)]
-            rumour = next(iter(tier.values()))
-            self._remove(rumour)
+            broadcast = next(iter(tier.values()))
+            self._remove(broadcast)
             dropped += 1
-            if rumour.token is not None:
-                tokens.append(rumour.token)
+            if broadcast.token is not None:
+                tokens.append(broadcast.token)
         return dropped, tokens
 
-    def _newest_first(self, tier: int) -> Iterator[Rumour]:
+    def _newest_first(self, tier: int) -> Iterator[QueuedBroadcast]:
         return reversed(self._tiers[tier].values())
 
-    def _remove(self, rumour: Rumour) -> None:
-        del self._by_key[rumour.key]
-        tier = self._tiers[rumour.transmits]
-        del tier[rumour.key]
+    def _remove(self, broadcast: QueuedBroadcast) -> None:
+        del self._by_key[broadcast.key]
+        tier = self._tiers[broadcast.transmits]
+        del tier[broadcast.key]
         if not tier:
-            del self._tiers[rumour.transmits]
+            del self._tiers[broadcast.transmits]

@@ -103,8 +103,8 @@ class Dissemination:
         address could cause a large packet to be sent to a victim.
         """
         known = self._membership.at(endpoint) is not None
-        rumours = self._take(self.message_bytes_max - len(message), now) if known else []
-        self.send(endpoint, compound([message, *rumours]) if rumours else message)
+        broadcasts = self._take(self.message_bytes_max - len(message), now) if known else []
+        self.send(endpoint, compound([message, *broadcasts]) if broadcasts else message)
 
     def resume(self, now: float) -> None:
         """Schedule a gossip round if broadcasts are queued. Call this when a member joins."""
@@ -159,10 +159,10 @@ class Dissemination:
             self._config.gossip_nodes, lambda record: self._receives_broadcasts(record, now)
         )
         for record in targets:
-            rumours = self._take(self.message_bytes_max + COMPOUND_PART_BYTES, now)
-            if not rumours:
+            broadcasts = self._take(self.message_bytes_max + COMPOUND_PART_BYTES, now)
+            if not broadcasts:
                 break
-            self.send(record.endpoint, compound(rumours) if len(rumours) > 1 else rumours[0])
+            self.send(record.endpoint, compound(broadcasts) if len(broadcasts) > 1 else broadcasts[0])
         # Without peers, stop the rounds. They resume when a member joins.
         if targets:
             self.resume(now)

@@ -46,7 +46,7 @@ class Kind(IntEnum):
 
 
 _STATE_FIELDS = (b"Name", b"Addr", b"Port", b"Meta", b"Incarnation", b"State", b"Vsn")
-_RUMOURS = (Kind.SUSPECT, Kind.ALIVE, Kind.DEAD)
+_BROADCASTS = (Kind.SUSPECT, Kind.ALIVE, Kind.DEAD)
 
 
 class NodeState(IntEnum):
@@ -191,8 +191,8 @@ def decode(data: bytes) -> Message:
     if not data:
         raise WireError("empty", "the message is empty")
     kind = data[0]
-    if kind in _RUMOURS:
-        return _decode_known_rumour(data) if len(data) <= _KNOWN_BYTES_MAX else _decode_rumour(data)
+    if kind in _BROADCASTS:
+        return _decode_cached_broadcast(data) if len(data) <= _KNOWN_BYTES_MAX else _decode_broadcast(data)
     body = data[1:]
     match kind:
         case Kind.USER:
@@ -225,7 +225,7 @@ def decode(data: bytes) -> Message:
             raise WireError("type", f"message type {kind} is not allowed in a datagram")
 
 
-def _decode_rumour(data: bytes) -> Message:
+def _decode_broadcast(data: bytes) -> Message:
     body = data[1:]
     if data[0] == Kind.ALIVE:
         fields = Fields("alive", unpack(body))
@@ -244,7 +244,7 @@ def _decode_rumour(data: bytes) -> Message:
 
 
 # Cached because each broadcast arrives a dozen times or more with identical bytes.
-_decode_known_rumour = lru_cache(maxsize=1024)(_decode_rumour)
+_decode_cached_broadcast = lru_cache(maxsize=1024)(_decode_broadcast)
 
 
 def node_state(value: Mapping[object, object]) -> NodeStateEntry:

@@ -17,7 +17,7 @@ NO_SECRETS = {
     ("BroadcastFinished", "token"),  # a number
     ("Cors", "allow_credentials"),
     ("RequireTls", "servers_by_token"),
-    ("Rumour", "token"),  # a number
+    ("QueuedBroadcast", "token"),  # a number
     ("Certificate", "secret"),  # a name
     ("Challenge", "token"),  # public
     ("ClientTls", "secret"),  # a name
