@@ -23,7 +23,7 @@ _LOG = logging.getLogger("mesh.dataplane")
 FOLDER: Final = Path("/dev/shm")
 _BYTES: Final = WORDS * 8
 _TURNS_FROM: Final = 1024  # offset of the row locks; the bytes before it are column locks
-_TRIES_MAX: Final = 200  # attempts at a row lock: tens of microseconds, while a holder needs about one
+_ATTEMPTS_MAX: Final = 200  # attempts at a row lock: tens of microseconds, while a holder needs about one
 _OPENINGS_MAX: Final = 10
 
 
@@ -35,7 +35,7 @@ class _Turn:
 
     def take(self, at: int) -> bool:
         # This fails if the holder was descheduled at that moment. The cost is one miscounted token.
-        return any(_lock(self._descriptor, _TURNS_FROM + at) for _ in range(_TRIES_MAX))
+        return any(_lock(self._descriptor, _TURNS_FROM + at) for _ in range(_ATTEMPTS_MAX))
 
     def end(self, at: int) -> None:
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, _TURNS_FROM + at)

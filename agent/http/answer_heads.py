@@ -54,10 +54,10 @@ def _lines(headers: TextHeaders) -> bytes:
 def _line(name: str, value: str) -> bytes:
     """Encode one header line. Raises ProtocolError if it is invalid."""
     if value.isascii() and value.isdigit():  # numbers such as indexes would flood the cache
-        return _usual_line(name, "") + value.encode() + _END
-    return _usual_line(name, value) + _END
+        return _header_line(name, "") + value.encode() + _END
+    return _header_line(name, value) + _END
 
 
 @lru_cache(maxsize=256)
-def _usual_line(name: str, value: str) -> bytes:
+def _header_line(name: str, value: str) -> bytes:
     return response_bytes(ResponseHead(200, ((name.encode(), value.encode()),)), ()).split(_END)[1]

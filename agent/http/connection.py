@@ -486,18 +486,18 @@ class HttpConnection:
         compress = self._sender.takes_gzip and len(response.body) >= GZIP_BYTES_MIN
         if response.large is not None or len(response.body) > GZIP_IN_THREAD_BYTES:
             return self._respond_in_slices(head, response, pretty=pretty, compress=compress)
-        is_usual = (
+        is_fast_path = (
             head.keep_alive
             and not (pretty or self._codec.must_close)
             and response_has_body(head.method, response.status)
         )
         second, sent = int(self._runtime.unix_time_s()), response.sent
-        if is_usual and sent is not None and sent.fits(second, settings.common_headers, compressed=compress):
+        if is_fast_path and sent is not None and sent.fits(second, settings.common_headers, compressed=compress):
             return self._send(sent.data)
         rendered = render(response, pretty=pretty)
         if compress:
             rendered = compressed(rendered)
-        if not is_usual:
+        if not is_fast_path:
             return self._send(self._encode(head, rendered))
         try:
             start = settings.answer_heads.write(response, len(rendered.body), second, compressed=compress)

@@ -89,12 +89,12 @@ def jwt_method(method: AclAuthMethod) -> JwtMethod:
     )
 
 
-def _leeway(config: Table, name: str, usual_s: float) -> float:
+def _leeway(config: Table, name: str, default_s: float) -> float:
     """Return the duration in the auth method's Config field `name`, in seconds.
 
-    If the field is missing or zero, return the default `usual_s`. If it is negative, return 0.
+    If the field is missing or zero, return the default `default_s`. If it is negative, return 0.
     """
-    return max(config.duration_s(name), 0.0) if config.duration_s(name) else usual_s
+    return max(config.duration_s(name), 0.0) if config.duration_s(name) else default_s
 
 
 def check_times(method: JwtMethod, claims: Mapping[str, object], now_s: float) -> None:

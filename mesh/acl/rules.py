@@ -89,6 +89,6 @@ def _level(value: object, what: str, where: str, *, with_list: bool = False) -> 
 def _unknown(word: str) -> str:
     if word in _ENTERPRISE:
         return f"{word}: namespaces and partitions are not supported; move the rules to the top level"
-    near = difflib.get_close_matches(word.lower(), _WORDS, n=1)
-    hint = f"did you mean {near[0]}?" if near else f"valid resources are {', '.join(_WORDS)}"
+    similar = difflib.get_close_matches(word.lower(), _WORDS, n=1)
+    hint = f"did you mean {similar[0]}?" if similar else f"valid resources are {', '.join(_WORDS)}"
     return f"unknown resource {json.dumps(word, ensure_ascii=False)}; {hint}"

@@ -450,10 +450,15 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "InboundTcp": "agent.dataplane.downstream.tcp_acceptor:TcpAcceptor",
         "UNDER_WAY_S": "agent.dataplane.downstream.http_acceptor:REVOCATION_GRACE_S",
     },
+    "agent.dataplane.io.calibration": {"usual_event_s": "agent.dataplane.io.calibration:typical_event_s"},
     "agent.dataplane.io.connection": {
         "Ends": "mesh.compat.base_classes:Ends",
         "Timed": "agent.dataplane.io.connection:Connection",
         "Watched": "agent.dataplane.io.connection:Connection",
+    },
+    "agent.dataplane.io.reactor": {
+        "Lane": "agent.dataplane.io.reactor:LowPriorityLane",
+        "USUAL_INTERVAL_S": "agent.dataplane.io.reactor:CALIBRATION_INTERVAL_S",
     },
     "agent.dataplane.outbound": {
         "NewTarget": "agent.dataplane.downstream.target_selection:NewTarget",
@@ -646,6 +651,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.gossip.query_messages": {"Answer": "mesh.gossip.query_messages:QueryResponse"},
     "mesh.http.receiver": {"Refusal": "mesh.http.receiver:InvalidMessage"},
     "mesh.jwt.callers": {"REFUSED_S": "mesh.jwt.callers:REJECTED_CACHE_S"},
+    "mesh.jwt.rules": {"USUAL_PLACES": "mesh.jwt.rules:DEFAULT_LOCATIONS"},
     "mesh.jwt.tokens": {"TokenRefused": "mesh.jwt.tokens:InvalidJwt"},
     "mesh.model.acl": {"AclNews": "mesh.model.acl:AclUpdates"},
     "mesh.model.claims": {"asked_claims": "mesh.model.claims:required_claims"},
@@ -676,6 +682,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.proxy.http_exchange": {
         "FirstAttempt": "mesh.compat.base_classes:RequestRecord",
         "FurtherTries": "mesh.proxy.http_exchange:RetryAttempts",
+        "HedgedTry": "mesh.proxy.http_exchange:HedgedAttempt",
         "OwnTry": "mesh.compat.base_classes:RequestRecord",
     },
     "mesh.proxy.interfaces": {
@@ -687,7 +694,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "ResponseFilter": "mesh.proxy.http_exchange:ResponseFilter",
         "Target": "mesh.proxy.http_exchange:Target",
     },
-    "mesh.proxy.probation": {"ASKED_MAX_S": "mesh.proxy.probation:RETRY_AFTER_MAX_S"},
+    "mesh.proxy.probation": {
+        "ASKED_MAX_S": "mesh.proxy.probation:RETRY_AFTER_MAX_S",
+        "ProbationGate": "mesh.proxy.probation:FailureAccrualGate",
+    },
+    "mesh.proxy.relay": {"Near": "mesh.proxy.relay:DownstreamSide"},
     "mesh.proxy.replies": {"grpc_answer": "mesh.proxy.grpc_status:grpc_response"},
     "mesh.proxy.resources": {"Changes": "mesh.compat.proxy:Changes", "changes": "mesh.compat.proxy:changes"},
     "mesh.proxy.retry": {"asked_pause_s": "mesh.proxy.retry:requested_delay_s"},
@@ -714,7 +725,10 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "SidecarFacts": "mesh.proxyconfig.facts:SidecarInputs",
     },
     "mesh.proxyconfig.gateway": {"GatewayFacts": "mesh.proxyconfig.gateway:GatewayInputs"},
-    "mesh.proxyconfig.mesh_gateway": {"MeshGatewayFacts": "mesh.proxyconfig.mesh_gateway:MeshGatewayInputs"},
+    "mesh.proxyconfig.mesh_gateway": {
+        "HOP_PROBATION": "mesh.proxyconfig.mesh_gateway:HOP_FAILURE_ACCRUAL",
+        "MeshGatewayFacts": "mesh.proxyconfig.mesh_gateway:MeshGatewayInputs",
+    },
     "mesh.proxyconfig.terminating": {"LinkFacts": "mesh.proxyconfig.terminating:LinkInputs"},
     "mesh.proxyconfig.upstreams": {
         "Surroundings": "mesh.proxyconfig.upstreams:CallerContext",

@@ -9,7 +9,7 @@ from mesh.envoy.proto import UINT32_MAX, duration
 from mesh.envoy.resources import Json
 from mesh.proxy.failover import PENALTY_S_MAX, PENALTY_S_MIN
 from mesh.proxy.sidecar_config import TargetConfig
-from mesh.proxyconfig.mesh_gateway import HOP_PROBATION
+from mesh.proxyconfig.mesh_gateway import HOP_FAILURE_ACCRUAL
 from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
 
 _SAME_IN_ENVOY: Final = (
@@ -84,7 +84,7 @@ def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
         policy = None  # every upstream has this default, which ejects none of up to nine endpoints
     if target.probation is not None:
         instead = "Envoy ejects after consecutive 5xx responses" if policy is None else "only outlier detection applies"
-        if target.probation != HOP_PROBATION:  # that is no setting of the user's
+        if target.probation != HOP_FAILURE_ACCRUAL:  # that is no setting of the user's
             builder.approximate(f"failure accrual for {target.name}", instead)
         policy = policy or _ejecting_like(target.probation)
     if target.spans_clusters:
@@ -125,12 +125,12 @@ def health_checks(target: TargetConfig) -> Json:
     return {"health_checks": [check], "ignore_health_on_host_removal": True}
 
 
-def _ejecting_like(probation: Probation) -> OutlierDetection:
+def _ejecting_like(failure_accrual: Probation) -> OutlierDetection:
     return OutlierDetection(
-        consecutive_5xx=probation.failures,
-        interval_s=probation.penalty_min_s,
-        base_ejection_time_s=probation.penalty_min_s,
-        max_ejection_time_s=probation.penalty_max_s,
+        consecutive_5xx=failure_accrual.failures,
+        interval_s=failure_accrual.penalty_min_s,
+        base_ejection_time_s=failure_accrual.penalty_min_s,
+        max_ejection_time_s=failure_accrual.penalty_max_s,
         max_ejection_percent=100,
         enforcing_success_rate=0,
     )

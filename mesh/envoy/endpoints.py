@@ -27,10 +27,10 @@ def load_assignment(
     address. If the cluster `has_checks`, they apply only to remote endpoints from which calls can fail over.
     """
     last = max((one.priority for one in endpoints), default=0)
-    is_near = policy.locality == "prefer" and locality != ""
+    prefers_local = policy.locality == "prefer" and locality != ""
     levels: dict[tuple[int, int], dict[str, list[Json]]] = {}
     for one in endpoints:
-        rank = one.priority, distance(locality, one.locality) if is_near else 0
+        rank = one.priority, distance(locality, one.locality) if prefers_local else 0
         skips_checks = has_checks and not (one.imported and one.priority < last)
         rendered = _endpoint(one, host_name, skips_checks=skips_checks)
         levels.setdefault(rank, {}).setdefault(one.locality, []).append(rendered)

@@ -115,20 +115,20 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
                 position = self._skip_blank(data, position)
                 if position == len(data):
                     return position
-            usual: RequestHead | None = None
+            fast_head: RequestHead | None = None
             end = len(data)
             if not position and data[-4:] == HEAD_END and end <= self.head_bytes_max:
-                usual = read_request(data)  # usually the read is exactly one head
+                fast_head = read_request(data)  # usually the read is exactly one head
             found = -1
-            if usual is None:
+            if fast_head is None:
                 found = data.find(HEAD_END, position)
                 if found >= 0:
                     end = found + 4
                     if end - position <= self.head_bytes_max:
-                        usual = read_request(data[position:end])
-            if usual is not None:
+                        fast_head = read_request(data[position:end])
+            if fast_head is not None:
                 self._blank = 0
-                self._finish_head(usual, upgrade=False)
+                self._finish_head(fast_head, upgrade=False)
                 return end
             if self._parser is _NO_PARSER:
                 self._parser = httptools.HttpRequestParser(self)

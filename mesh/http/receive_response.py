@@ -116,9 +116,9 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         self._head_bytes = len(head)
         if self._head_bytes > self.head_bytes_max:
             raise too_large(self.head_bytes_max)
-        usual, self._chunked = read_response(head)
-        if usual is not None:
-            self._finish_head(usual)
+        fast_head, self._chunked = read_response(head)
+        if fast_head is not None:
+            self._finish_head(fast_head)
             return end
         if data.startswith(b"1.1 ", position + 5):
             self._http_minor = 1

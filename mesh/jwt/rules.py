@@ -20,7 +20,7 @@ class TokenPlace(msgspec.Struct, frozen=True):
     prefix: str = ""
 
 
-USUAL_PLACES = (TokenPlace("header", "authorization", "Bearer "), TokenPlace("query", "access_token"))
+DEFAULT_LOCATIONS = (TokenPlace("header", "authorization", "Bearer "), TokenPlace("query", "access_token"))
 
 
 class TokenRule(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class TokenRule(msgspec.Struct, frozen=True):
     issuer: str = ""
     audiences: tuple[str, ...] = ()
     keys: str = ""
-    places: tuple[TokenPlace, ...] = USUAL_PLACES
+    places: tuple[TokenPlace, ...] = DEFAULT_LOCATIONS
     skew_s: float = SKEW_S
     refuses: bool = True
     keeps: bool = False

@@ -683,13 +683,13 @@ class Exchange(Attempt):
 
     def _write_response(self, data: bytes, body_bytes: int, *, ended: bool, trailers: Headers) -> None:
         """Write an encoded part of the response to the caller."""
-        near = self.near
+        downstream = self.near
         self.bytes_sent += body_bytes
         if not ended:
             if data:
-                near.write(data)
-            near.progress()
-            if near.write_blocked and self.channel is not None:
+                downstream.write(data)
+            downstream.progress()
+            if downstream.write_blocked and self.channel is not None:
                 self.channel.pause_reading()
             return
         target = self.plan.target
@@ -697,15 +697,15 @@ class Exchange(Attempt):
             if target.watched and self.response_head is not None and self.trailers is not trailers:
                 target.trailed(self, self.response_head, trailers)
             self.trailers = trailers
-        codec = near.codec
+        codec = downstream.codec
         last = codec.end(trailers)
         if last:
             data += last
         if data:
-            near.write(data)
+            downstream.write(data)
         self._leave(reusable=self.request_ended)
         self._finish()
-        near.exchange_done(close=codec.must_close or not self.request_ended)
+        downstream.exchange_done(close=codec.must_close or not self.request_ended)
 
     def channel_lost(self, kind: FailureKind = "reset", reason: str = "") -> None:
         """Handle a broken channel, or a malformed response if `kind` is `protocol`."""
@@ -944,8 +944,8 @@ class RetryAttempts:
     """The attempts of one exchange after its first: retries after a backoff, and hedged attempts.
 
     An exchange creates this state only when it needs it. A retry runs as the exchange's own attempt if that has ended.
-    Otherwise it runs alongside as a `HedgedTry`. The exchange takes over the channel of a `HedgedTry` that is the first
-    to get an acceptable response.
+    Otherwise it runs alongside as a `HedgedAttempt`. The exchange takes over the channel of a `HedgedAttempt` that is
+    the first to get an acceptable response.
     """
 
     __slots__ = ("_admitted", "_exchange", "_hedged", "_hedges", "_unsent", "retries")
@@ -954,7 +954,7 @@ class RetryAttempts:
         self._exchange = exchange
         self._admitted = False  # the target admitted a retry; as in Envoy, it counts one per request
         self._hedged = False  # the exchange's own attempt timed out and may have been hedged
-        self._hedges: list[HedgedTry] = []
+        self._hedges: list[HedgedAttempt] = []
         self._unsent = 0  # retries after attempts that reached no application
         self.retries = 0
 
@@ -1000,7 +1000,7 @@ class RetryAttempts:
 
     # ---- hedged attempts
 
-    def hedge_timed_out(self, hedged_try: "HedgedTry") -> None:
+    def hedge_timed_out(self, hedged_try: "HedgedAttempt") -> None:
         """Start another hedged attempt alongside one that has timed out."""
         hedged_try.hedged = True
         self._hedge_beside(hedged_try)
@@ -1012,7 +1012,7 @@ class RetryAttempts:
             self._begin(None)
 
     def hedge_answered(
-        self, hedged_try: "HedgedTry", head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers
+        self, hedged_try: "HedgedAttempt", head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers
     ) -> None:
         """Handle the response head of a hedged attempt, which either wins or is dropped in favor of another."""
         exchange = self._exchange
@@ -1037,7 +1037,7 @@ class RetryAttempts:
         if again == "retry":
             self._begin(with_status)
 
-    def hedge_failed(self, hedged_try: "HedgedTry", kind: FailureKind, reply: Reply) -> None:
+    def hedge_failed(self, hedged_try: "HedgedAttempt", kind: FailureKind, reply: Reply) -> None:
         """Handle a hedged attempt that ended without a response."""
         exchange = self._exchange
         others = len(self._hedges) - 1 + exchange.trying
@@ -1049,7 +1049,7 @@ class RetryAttempts:
         elif not others:
             exchange.fail(reply)
 
-    def _drop(self, hedged_try: "HedgedTry", *, reusable: bool) -> None:
+    def _drop(self, hedged_try: "HedgedAttempt", *, reusable: bool) -> None:
         self._exchange.skip_endpoint(hedged_try)
         self._hedges.remove(hedged_try)
         hedged_try.cancel(reusable=reusable)
@@ -1114,7 +1114,7 @@ class RetryAttempts:
             else:
                 exchange.acquire()
             return
-        hedged_try = HedgedTry(exchange, self)
+        hedged_try = HedgedAttempt(exchange, self)
         self._hedges.append(hedged_try)
         hedged_try.begin(pause_s)
 
@@ -1125,15 +1125,15 @@ class RetryAttempts:
         self._release()
 
 
-class HedgedTry(Attempt):
+class HedgedAttempt(Attempt):
     """An attempt that runs alongside the exchange's own. The request must be complete and fully buffered."""
 
-    __slots__ = ("_early_head", "_exchange", "_timer", "_tries", "_waiting", "channel", "hedged", "sent_at")
+    __slots__ = ("_attempts", "_early_head", "_exchange", "_timer", "_waiting", "channel", "hedged", "sent_at")
 
     def __init__(self, exchange: Exchange, tries: RetryAttempts) -> None:
         super().__init__()
         self._exchange = exchange
-        self._tries = tries
+        self._attempts = tries
         self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
         self._timer: Timer | None = None
         self._waiting = False
@@ -1190,7 +1190,7 @@ class HedgedTry(Attempt):
                 self._early_head = head
                 self.channel.set_deadline(self._exchange.dispatcher.reactor.now + STATUS_WAIT_S)
                 return
-        self._tries.hedge_answered(self, head, body, ended=ended, trailers=trailers)
+        self._attempts.hedge_answered(self, head, body, ended=ended, trailers=trailers)
 
     def channel_lost(self, kind: FailureKind = "reset", reason: str = "") -> None:
         """Resend the request after a lost keep-alive race, and otherwise fail the attempt."""
@@ -1219,7 +1219,7 @@ class HedgedTry(Attempt):
     def refused(self, reply: Reply) -> None:
         """Fail the attempt as an overflow."""
         self._waiting = False
-        self._tries.hedge_failed(self, "overflow", reply)
+        self._attempts.hedge_failed(self, "overflow", reply)
 
     def try_timed_out(self) -> None:
         """End the wait for a gRPC status, or else report the per-try timeout and hedge again."""
@@ -1230,14 +1230,14 @@ class HedgedTry(Attempt):
         else:
             if self._exchange.plan.target.watched:
                 self._exchange.plan.target.failed(self, "per-try-timeout", self.sent_at)
-            self._tries.hedge_timed_out(self)
+            self._attempts.hedge_timed_out(self)
 
     def _fail(self, kind: FailureKind, reason: str) -> None:
         exchange = self._exchange
         exchange.upstream_failure = reason
         if exchange.plan.target.watched:
             exchange.plan.target.failed(self, kind, self.sent_at)
-        self._tries.hedge_failed(self, kind, exchange.reply_to(kind))
+        self._attempts.hedge_failed(self, kind, exchange.reply_to(kind))
 
     def cancel(self, *, reusable: bool = False) -> None:
         """End an attempt that is no longer needed. Its channel is `reusable` if the whole response was read."""

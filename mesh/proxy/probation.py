@@ -66,7 +66,7 @@ class _Window:
         return total >= REQUESTS_MIN and sum(self._successes) < rate * total
 
 
-class ProbationGate:
+class FailureAccrualGate:
     """The gate of one endpoint. `usable` is true if a request may be sent now. See `began` for probes.
 
     The owner calls `wake` at `wakes_at`, which is infinite if no penalty is running. When a call reports that `usable`

@@ -16,7 +16,7 @@ class Pipe(Protocol):
     def abort(self) -> None: ...
 
 
-class Near(Pipe, Protocol):
+class DownstreamSide(Pipe, Protocol):
     """The downstream side of a relay, which enforces the idle timeout."""
 
     def progress(self) -> None:
@@ -31,7 +31,7 @@ class Relay:
 
     __slots__ = ("_ended", "bytes_in", "bytes_out", "far", "near")
 
-    def __init__(self, near: Near, far: Pipe) -> None:
+    def __init__(self, near: DownstreamSide, far: Pipe) -> None:
         self.near = near  # the downstream side
         self.far = far
         self.bytes_in = 0  # from near

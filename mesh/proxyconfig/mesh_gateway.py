@@ -67,8 +67,8 @@ _RELAY: Final = TargetConfig(
 )
 # The health of remote addresses is outdated while the link is cut, so failed connections decide. If all have failed,
 # all are tried.
-HOP_PROBATION: Final = Probation(failures=2, penalty_max_s=10.0)
-_HOP: Final = replace(_RELAY, load_balancing=LoadBalancing(panic_threshold=1.0), probation=HOP_PROBATION)
+HOP_FAILURE_ACCRUAL: Final = Probation(failures=2, penalty_max_s=10.0)
+_HOP: Final = replace(_RELAY, load_balancing=LoadBalancing(panic_threshold=1.0), probation=HOP_FAILURE_ACCRUAL)
 
 _Zone = tuple[str, str]  # a datacenter and its trust domain
 

@@ -99,7 +99,7 @@ def _check_retry(where: str, policy: RetryPolicy | None) -> None:
 
 
 def _check_health(where: str, target: TargetConfig) -> None:
-    outlier, probation, budget = target.outlier, target.probation, target.retry_budget
+    outlier, failure_accrual, budget = target.outlier, target.probation, target.retry_budget
     if outlier is not None:
         names = [name for name in outlier.__struct_fields__ if name.startswith("enforcing_")]
         _check_numbers(
@@ -112,14 +112,14 @@ def _check_health(where: str, target: TargetConfig) -> None:
                 *((name, getattr(outlier, name), 0, 100) for name in names),
             ),
         )
-    if probation is not None:
+    if failure_accrual is not None:
         _check_numbers(
             f"{where}, probation",
             (
-                ("failures", probation.failures, 0, COUNT_MAX),
-                ("penalty_min_s", probation.penalty_min_s, 0.001, SECONDS_MAX),
-                ("penalty_max_s", probation.penalty_max_s, probation.penalty_min_s, SECONDS_MAX),
-                ("success_rate_min", probation.success_rate_min, 0, 1),
+                ("failures", failure_accrual.failures, 0, COUNT_MAX),
+                ("penalty_min_s", failure_accrual.penalty_min_s, 0.001, SECONDS_MAX),
+                ("penalty_max_s", failure_accrual.penalty_max_s, failure_accrual.penalty_min_s, SECONDS_MAX),
+                ("success_rate_min", failure_accrual.success_rate_min, 0, 1),
             ),
         )
     if budget is not None:

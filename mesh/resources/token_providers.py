@@ -13,7 +13,7 @@ from mesh.authz.rules import SourceRule, claims_in
 from mesh.errors import ConfigError, InvalidField
 from mesh.jwt.keys import read_keys
 from mesh.jwt.rules import (
-    USUAL_PLACES,
+    DEFAULT_LOCATIONS,
     KeySource,
     Provider,
     TokenPlace,
@@ -35,7 +35,7 @@ from mesh.traffic.sources import Source
 
 JWT_PROVIDER = "jwt-provider"
 _REFRESH_MIN_S = 1.0
-_USUAL = KeySource()
+_DEFAULTS = KeySource()
 
 
 # -- jwt-provider
@@ -62,7 +62,7 @@ def jwt_provider(entry: ConfigEntry) -> Provider:
         issuer=body.issuer,
         audiences=body.audiences,
         keys=text,
-        places=tuple(map(_location, body.locations)) or USUAL_PLACES,
+        places=tuple(map(_location, body.locations)) or DEFAULT_LOCATIONS,
         skew_s=float(body.clock_skew_seconds),
         refuses=False,  # the intention decides
         keeps=any(one.header.forward for one in body.locations),
@@ -86,13 +86,13 @@ def _remote(remote: RemoteKeys, where: str) -> KeySource:
         raise InvalidField(
             f"{trusted.where}.EnvironmentVariable", "is not supported; use Filename or InlineString", " "
         )
-    retry_s = retry.base_interval_s or _USUAL.retry_s
+    retry_s = retry.base_interval_s or _DEFAULTS.retry_s
     return KeySource(
         url=_address(remote.uri, where),
-        timeout_s=remote.request_timeout_ms / 1000.0 or _USUAL.timeout_s,
-        refresh_s=max(remote.cache_duration_s or _USUAL.refresh_s, _REFRESH_MIN_S),
+        timeout_s=remote.request_timeout_ms / 1000.0 or _DEFAULTS.timeout_s,
+        refresh_s=max(remote.cache_duration_s or _DEFAULTS.refresh_s, _REFRESH_MIN_S),
         retry_s=retry_s,
-        retry_max_s=max(retry.max_interval_s or _USUAL.retry_max_s, retry_s),
+        retry_max_s=max(retry.max_interval_s or _DEFAULTS.retry_max_s, retry_s),
         trusted=trusted.inline_string or _from_base64(trusted.inline_bytes, f"{trusted.where}.InlineBytes"),
         trusted_path=trusted.filename,
     )
@@ -226,13 +226,13 @@ def _jwt_rule(rule: Table) -> Provider:
     source = None
     if "jwksUri" in rule:
         address = _address(rule.text("jwksUri"), f"{rule.where}.jwksUri")
-        source = KeySource(url=address, timeout_s=rule.duration_s("timeout") or _USUAL.timeout_s)
+        source = KeySource(url=address, timeout_s=rule.duration_s("timeout") or _DEFAULTS.timeout_s)
     return Provider(
         TokenRule(
             issuer=rule.text("issuer"),
             audiences=rule.texts("audiences"),
             keys=_checked_keys(rule.text("jwks"), f"{rule.where}.jwks") if source is None else "",
-            places=tuple(places) or USUAL_PLACES,
+            places=tuple(places) or DEFAULT_LOCATIONS,
             keeps=rule.flag("forwardOriginalToken"),
             payload_header=header_name.lower(),
             claim_headers=tuple((header.lower(), tuple(claim.split("."))) for header, claim, _ in claims),

@@ -167,7 +167,7 @@ class StateFamily(Endpoints):
         """Return a backend that reads and writes with the request's ACL token."""
         return self._agents_own.on_behalf(request.token)
 
-    def _near(self, request: ApiRequest) -> str:
+    def _near_node(self, request: ApiRequest) -> str:
         """Return the node to sort by distance from, or "" if `?near` is not given."""
         near = request.params.get("near")
         return self._node_name if near == "_agent" else near

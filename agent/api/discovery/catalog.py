@@ -57,7 +57,7 @@ class CatalogApi(StateFamily):
         answer=list[answers.Node],
     )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
-        peer, query = request.params.get("peer"), ListNodes(request.params.node_meta(), self._near(request))
+        peer, query = request.params.get("peer"), ListNodes(request.params.node_meta(), self._near_node(request))
         return await self._list_of(request, of_peer(peer, query), lambda row: node_json(row, peer), "node")
 
     @route(
@@ -116,7 +116,7 @@ class CatalogApi(StateFamily):
             tags=request.params.all("tag"),
             node_meta=request.params.node_meta(),
             connect=connect,
-            near=self._near(request),
+            near=self._near_node(request),
         )
         peer = request.params.get("peer")
         return self._respond_with_rows(

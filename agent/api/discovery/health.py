@@ -34,7 +34,7 @@ class HealthApi(StateFamily):
     )
     async def _checks(self, request: ApiRequest) -> ApiResponse:
         query = ListServiceChecks(
-            request.capture("service", "Missing service name"), request.params.node_meta(), self._near(request)
+            request.capture("service", "Missing service name"), request.params.node_meta(), self._near_node(request)
         )
         return await self._checks_of(request, query)
 
@@ -48,7 +48,7 @@ class HealthApi(StateFamily):
     )
     async def _state(self, request: ApiRequest) -> ApiResponse:
         state = request.capture("state", "Missing check state")
-        query = ListChecksInState(state, request.params.node_meta(), self._near(request))
+        query = ListChecksInState(state, request.params.node_meta(), self._near_node(request))
         return await self._checks_of(request, query)
 
     async def _checks_of(self, request: ApiRequest, query: ReadQuery[tuple[Check, ...]]) -> ApiResponse:
@@ -82,7 +82,7 @@ class HealthApi(StateFamily):
             node_meta=request.params.node_meta(),
             passing_only=request.params.flag("passing"),
             connect=connect,
-            near=self._near(request),
+            near=self._near_node(request),
         )
         peer = request.params.get("peer")
         return self._respond_with_rows(

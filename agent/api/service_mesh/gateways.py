@@ -182,7 +182,7 @@ class GatewaysApi(StateFamily):
         rows = []
         for gateway in gateways:
             query = ListServiceHealth(
-                gateway, params.all("tag"), params.node_meta(), passing_only=passing, near=self._near(request)
+                gateway, params.all("tag"), params.node_meta(), passing_only=passing, near=self._near_node(request)
             )
             read_result = await self._backend(request).read(query, ReadOptions(consistency=result.options.consistency))
             rows += [row for row in read_result.value if row.service.kind == INGRESS]

@@ -65,8 +65,8 @@ def stat(*, service: str, sort: str, window: int, output_format: str, **_: objec
     except msgspec.ValidationError as error:
         api.fail(NOT_EXPECTED.format(error))
     if service:
-        near = {fold(name) for edge in edges_table(known, service).rows for name in edge.names} | {fold(service)}
-        table = Table(table.headings, tuple(row for row in table.rows if row.key in near))
+        neighbours = {fold(name) for edge in edges_table(known, service).rows for name in edge.names} | {fold(service)}
+        table = Table(table.headings, tuple(row for row in table.rows if row.key in neighbours))
         if not table.rows:
             warn_unknown(api, (service,))
             api.fail(f"no metrics for service {service}; `mesh stat` shows all services")

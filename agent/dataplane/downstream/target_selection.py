@@ -181,13 +181,15 @@ class HttpRouter(ListenerRouter):
         router = config.router
         if router.to_application:
             self.target.set_idle_timeout(LOCAL_IDLE_TIMEOUT_S)
-        dress = for_outside if config.http.edge is not None else with_times if config.http.adds_timing_headers else None
+        response_filter = (
+            for_outside if config.http.edge is not None else with_times if config.http.adds_timing_headers else None
+        )
         self._default_plan = Plan(
             self.target,
             retry=self.target.retry,
             request_timeout_s=router.target.request_timeout_s,
             until_head=router.target.until_head,
-            dress=dress,
+            dress=response_filter,
         )
         if router.idle_timeout_s is not None:
             self._default_plan.set_idle_timeout(router.idle_timeout_s)

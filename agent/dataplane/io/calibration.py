@@ -14,7 +14,7 @@ from mesh.http.head import RequestHead, ResponseHead
 # codec's speed changes. If it is too low, ordinary events look long and light clients are scheduled with the CPU-heavy
 # ones (`make bench ARGS=abuse`).
 EVENT_PASSAGES: Final = 7
-_TRIES: Final = 3  # the first run has cold CPU caches
+_ATTEMPTS: Final = 3  # the first run has cold CPU caches
 
 _REQUEST: Final = b"GET /path HTTP/1.1\r\nhost: api\r\nuser-agent: mesh\r\naccept: */*\r\n\r\n"
 _RESPONSE: Final = b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 2\r\n\r\nok"
@@ -35,10 +35,10 @@ def _pass_one() -> None:
     server.end()
 
 
-def usual_event_s() -> float:
+def typical_event_s() -> float:
     """Return the CPU time of a typical event, which reads, processes and forwards part of a request."""
     took_s = []
-    for _ in range(_TRIES):
+    for _ in range(_ATTEMPTS):
         began = time.thread_time()
         _pass_one()
         took_s.append(time.thread_time() - began)

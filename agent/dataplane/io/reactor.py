@@ -22,7 +22,7 @@ from typing import Final, Protocol
 
 import trio
 
-from agent.dataplane.io.calibration import usual_event_s
+from agent.dataplane.io.calibration import typical_event_s
 from agent.dataplane.io.stalled_streams import StalledStreams
 from agent.logs.repeats import RepeatedLog
 
@@ -33,7 +33,7 @@ TURNS_S: Final = 0.005  # for consecutive batches and their waits, before other 
 # lanes
 LANE_TURN_EVENTS: Final = 2
 LONG_EVENTS: Final = 4  # an event is long if it costs more than this many ordinary ones
-USUAL_INTERVAL_S: Final = 1.0  # between measurements of an ordinary event
+CALIBRATION_INTERVAL_S: Final = 1.0  # between measurements of an ordinary event
 SHORT_TURN_EVENTS: Final = 8  # a turn with no more events than this is not timed
 EVENTS_AT_ONCE: Final = 64  # per turn, about 5 ms of work; the rest come first in the next turn
 COSTLY_EVENTS: Final = 4  # consecutive quick events after which a connection leaves the costly lane
@@ -65,7 +65,7 @@ class Handler(Protocol):
         """Handle an exception from `ready`: close, and do not raise again."""
 
 
-class Lane:
+class LowPriorityLane:
     """A set of low-priority descriptors, internal to the reactor.
 
     Descriptors are served in order of readiness, but handshakes in progress come first. If all took turns, the
@@ -204,15 +204,15 @@ class Reactor:
     def __init__(
         self,
         cpu_clock: Callable[[], float] = time.thread_time,
-        usual_event_s: Callable[[], float] = usual_event_s,
+        usual_event_s: Callable[[], float] = typical_event_s,
         clock: Callable[[], float] | None = None,
     ) -> None:
         """Create a reactor. `clock` must agree with Trio's clock, which is the default."""
         self._poller = select.epoll()
         self._handlers: dict[int, Handler] = {}
-        self._newcomers = Lane(self, costly=False)
-        self._costly = Lane(self, costly=True)
-        self._lanes: dict[int, Lane] = {}  # by descriptor, for those in a lane
+        self._newcomers = LowPriorityLane(self, costly=False)
+        self._costly = LowPriorityLane(self, costly=True)
+        self._lanes: dict[int, LowPriorityLane] = {}  # by descriptor, for those in a lane
         self.serves_costly = False  # the current callback runs for a costly connection
         self.cpu_time = cpu_clock  # measures work independently of the host's load
         self._suspects: set[int] = set()  # their last event was long, perhaps only because of preemption
@@ -456,7 +456,7 @@ class Reactor:
         ready = self._poller.poll(self._idle_s(until) if until else 0.0, EVENTS_AT_ONCE)
         self.now = self._clock()
         self._in_turn = True
-        if self.now - self._measured_at > USUAL_INTERVAL_S:
+        if self.now - self._measured_at > CALIBRATION_INTERVAL_S:
             self._measured_at = self.now
             self.usual_s = (self.usual_s + self._measure()) / 2
         self._newcomers.waiting = self._costly.waiting = 0

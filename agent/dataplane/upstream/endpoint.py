@@ -10,7 +10,7 @@ from mesh.proxy.balancing import PeakEwma
 from mesh.proxy.failover import NEVER, Suspension
 from mesh.proxy.interfaces import Attempt
 from mesh.proxy.outlier import OutlierRecord, status_of_grpc
-from mesh.proxy.probation import ProbationGate, outcome_of
+from mesh.proxy.probation import FailureAccrualGate, outcome_of
 from mesh.proxy.retry import FailureKind, requested_delay_s
 from mesh.proxy.sidecar_config import VIA, EndpointConfig
 
@@ -60,7 +60,7 @@ class Endpoint:
         self.locality = config.locality
         self.joined_at = target.reactor.now
         self.record: OutlierRecord | None = None
-        self.gate: ProbationGate | None = None
+        self.gate: FailureAccrualGate | None = None
         self.suspension: Suspension | None = None
         self.ewma: PeakEwma | None = None
         self.unanswered: dict[Attempt, float] = {}

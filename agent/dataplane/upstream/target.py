@@ -25,7 +25,7 @@ from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.outlier import OutlierDetector, OutlierRecord
 from mesh.proxy.pool import IDLE_TIMEOUT_S
-from mesh.proxy.probation import ProbationGate
+from mesh.proxy.probation import FailureAccrualGate
 from mesh.proxy.replies import CONNECT_FAILED, OVERFLOW, ends_with_status, is_grpc, no_endpoints
 from mesh.proxy.retry import SAFE_RULES, STREAM_REFUSED, FailureKind, RetryRules, compile_retry
 from mesh.proxy.retry_budget import make_budget
@@ -175,7 +175,7 @@ class PooledTarget(TargetBase):
             if config.probation is None:
                 endpoint.gate = None
             elif endpoint.gate is None:
-                endpoint.gate = ProbationGate(config.probation, self.rng, now=now)
+                endpoint.gate = FailureAccrualGate(config.probation, self.rng, now=now)
             else:
                 endpoint.gate.set_policy(config.probation, now)
             if not self.fails_over:

@@ -15,9 +15,11 @@ def confined(kind: str, namespace: str, spec: Json, cluster: Cluster) -> Json:
         return spec
     if kind == ISTIO_GATEWAY:  # it can use the ports and the Secrets of each instance that it selects
         given = spec.get("selector", {})
-        usual = ROOT_NAMESPACE if cluster.shares_istio_ingress and given.get("istio") == "ingressgateway" else namespace
-        selector = {"namespace": usual, **given}
-        if selector["namespace"] not in (namespace, usual):
+        expected_namespace = (
+            ROOT_NAMESPACE if cluster.shares_istio_ingress and given.get("istio") == "ingressgateway" else namespace
+        )
+        selector = {"namespace": expected_namespace, **given}
+        if selector["namespace"] not in (namespace, expected_namespace):
             raise ConfigError(
                 f"spec.selector.namespace: a Gateway in {namespace} can select only the gateways of that namespace; "
                 f"create it in {selector['namespace']}"

@@ -38,7 +38,9 @@ def convert_target_policies(
         with inputs.report.catching():
             if _MODE in given:
                 backends = routed[key].backends if key in routed else []
-                _write_traffic(inputs, service.resource, key, backends, {"probation": _probation(given, inputs.report)})
+                _write_traffic(
+                    inputs, service.resource, key, backends, {"probation": _failure_accrual(given, inputs.report)}
+                )
             for name, unused in given.items():
                 if name.startswith((_CONSECUTIVE, _SUCCESS_RATE)):
                     inputs.report.note(unused, f"Linkerd ignores this annotation with this value of {_MODE}")
@@ -54,26 +56,26 @@ def _write_traffic(inputs: Inputs, source: Resource, service: Key, backends: Seq
     inputs.report.add(entry, source.document, f"{source.kind} {source.namespace}/{source.name}")
 
 
-def _probation(given: dict[str, Field], report: Report) -> Json:
+def _failure_accrual(given: dict[str, Field], report: Report) -> Json:
     """Return the failure accrual of a Service, and remove the annotations that it uses from `given`."""
     mode = given.pop(_MODE).choice("consecutive", "unified")
     failures = given.pop(f"{_CONSECUTIVE}max-failures", None)
     least_s = seconds(given.pop(f"{_CONSECUTIVE}min-penalty", None), 1.0, least=0.001, most=_PENALTY_S_MAX)
     most_s = seconds(given.pop(f"{_CONSECUTIVE}max-penalty", None), 60.0, least=least_s, most=_PENALTY_S_MAX)
-    probation = {
+    failure_accrual = {
         "failures": failures.integer() if failures else 7,
         "penalty_min_s": least_s,
         "penalty_max_s": max(least_s, most_s),
         "jitter_ratio": number(given.pop(f"{_CONSECUTIVE}jitter-ratio", None), 0.5, most=100),
     }
     if mode == "unified":
-        probation["success_rate_min"] = number(given.pop(f"{_SUCCESS_RATE}threshold", None), 0.8, most=1)
+        failure_accrual["success_rate_min"] = number(given.pop(f"{_SUCCESS_RATE}threshold", None), 0.8, most=1)
         window, requests = (given.pop(_SUCCESS_RATE + name, None) for name in ("window", "min-requests"))
         if window and seconds(window, 0, least=0, most=_PENALTY_S_MAX) != WINDOW_S:
             report.warn(window, f"the window is always {WINDOW_S:g}s")
         if requests and requests.integer() != REQUESTS_MIN:
             report.warn(requests, f"the minimum is always {REQUESTS_MIN} requests")
-    return probation
+    return failure_accrual
 
 
 def convert_ports(inputs: Inputs, cluster: Cluster, servers: Mapping[Resource, Server]) -> None:

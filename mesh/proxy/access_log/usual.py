@@ -113,7 +113,7 @@ def consul_line(of_others: Line) -> Line:
     `of_others` is that compiled format. It handles the entries that are not requests.
     """
     stamp = Stamp('{"start_time":"%Y-%m-%dT%H:%M:%S.', 'Z"')
-    request_members, response_members, agents, fars, nears = _Known(), _Known(), _Known(), _Known(), _Known()
+    request_members, response_members, agents, upstreams, downstreams = _Known(), _Known(), _Known(), _Known(), _Known()
 
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
         if not isinstance(exchange, Exchange):  # compiled code reads its fields ten times faster
@@ -147,28 +147,30 @@ def consul_line(of_others: Line) -> Line:
         if client is None:
             client = agents.keep(key, _named(("x_forwarded_for", forwarded_for), ("user_agent", agent)))
 
-        far_address: str = getattr(exchange.far, "local_address", "")
-        key = (authority, exchange.endpoint_host, exchange.target_name, far_address)
-        far = fars.get(key)
-        if far is None:
+        upstream_address: str = getattr(exchange.far, "local_address", "")
+        key = (authority, exchange.endpoint_host, exchange.target_name, upstream_address)
+        upstream = upstreams.get(key)
+        if upstream is None:
             host = ("upstream_host", exchange.endpoint_host)
             cluster = ("upstream_cluster", exchange.target_name)
-            far = fars.keep(
-                key, _named(("authority", authority), host, cluster, ("upstream_local_address", far_address))
+            upstream = upstreams.keep(
+                key, _named(("authority", authority), host, cluster, ("upstream_local_address", upstream_address))
             )
 
         caller = exchange.caller
-        near_address: str = getattr(caller, "local_address", "")
+        downstream_address: str = getattr(caller, "local_address", "")
         remote_address: str = getattr(caller, "remote_address", "")
         if exchange.request.origin is not None:
             remote_address = exchange.request.origin.client_address(remote_address)
         server_name: str = getattr(caller, "server_name", "")
-        key = (near_address, remote_address, server_name, failure)
-        near = nears.get(key)
-        if near is None:
-            ends = _named(("downstream_local_address", near_address), ("downstream_remote_address", remote_address))
+        key = (downstream_address, remote_address, server_name, failure)
+        downstream = downstreams.get(key)
+        if downstream is None:
+            ends = _named(
+                ("downstream_local_address", downstream_address), ("downstream_remote_address", remote_address)
+            )
             reason = _named(("upstream_transport_failure_reason", failure.replace(" ", "_")))
-            near = nears.keep(key, ends + _named(("requested_server_name", server_name)) + reason + b"}\n")
+            downstream = downstreams.keep(key, ends + _named(("requested_server_name", server_name)) + reason + b"}\n")
 
         return b"".join(
             (
@@ -177,7 +179,7 @@ def consul_line(of_others: Line) -> Line:
                 decimal(exchange.bytes_received), b',"bytes_sent":', decimal(exchange.bytes_sent),
                 b',"duration":', decimal(int((ended_at - started_at) * 1000.0)),
                 _NO_SERVICE_TIME if not response_at else _service_time(milliseconds(exchange.asked_at, response_at)),
-                client, b',"request_id":', _quoted(request_id), far, near,
+                client, b',"request_id":', _quoted(request_id), upstream, downstream,
             )
         )  # fmt: skip
 

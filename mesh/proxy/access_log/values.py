@@ -81,7 +81,7 @@ def _host(address: str) -> str:
     return address.rpartition(":")[0] or address
 
 
-def _near(attribute: str) -> Get:
+def _downstream_getter(attribute: str) -> Get:
     def get(exchange: LoggedExchange) -> Value:
         value: str | int | None = getattr(exchange.caller, attribute, None)
         return value
@@ -89,10 +89,10 @@ def _near(attribute: str) -> Get:
     return get
 
 
-def _far(attribute: str) -> Get:
+def _upstream_getter(attribute: str) -> Get:
     def get(exchange: LoggedExchange) -> Value:
-        far = exchange.far
-        value: str | int | None = getattr(getattr(far, "connection", far), attribute, None)
+        upstream = exchange.far
+        value: str | int | None = getattr(getattr(upstream, "connection", upstream), attribute, None)
         return value
 
     return get
@@ -130,20 +130,20 @@ def _upstream_host(exchange: LoggedExchange) -> Value:
 
 
 _PLACES: dict[str, Get] = {
-    **_addresses("DOWNSTREAM_LOCAL_ADDRESS", _near("local_address")),
+    **_addresses("DOWNSTREAM_LOCAL_ADDRESS", _downstream_getter("local_address")),
     **_addresses("DOWNSTREAM_REMOTE_ADDRESS", _client_address),
-    **_addresses("DOWNSTREAM_DIRECT_REMOTE_ADDRESS", _near("remote_address")),
-    **_addresses("UPSTREAM_LOCAL_ADDRESS", _far("local_address")),
+    **_addresses("DOWNSTREAM_DIRECT_REMOTE_ADDRESS", _downstream_getter("remote_address")),
+    **_addresses("UPSTREAM_LOCAL_ADDRESS", _upstream_getter("local_address")),
     **_addresses("UPSTREAM_REMOTE_ADDRESS", lambda exchange: _upstream_host(exchange) if exchange.far else None),
-    "DOWNSTREAM_PEER_URI_SAN": _near("peer_uri_san"),
-    "REQUESTED_SERVER_NAME": _near("server_name"),
-    "DOWNSTREAM_TLS_VERSION": _near("tls_version"),
-    "DOWNSTREAM_TLS_CIPHER": _near("tls_cipher"),
-    "UPSTREAM_PEER_URI_SAN": _far("peer_uri_san"),
-    "UPSTREAM_TLS_VERSION": _far("tls_version"),
-    "UPSTREAM_TLS_CIPHER": _far("tls_cipher"),
-    "CONNECTION_ID": _near("number"),
-    "UPSTREAM_CONNECTION_ID": _far("number"),
+    "DOWNSTREAM_PEER_URI_SAN": _downstream_getter("peer_uri_san"),
+    "REQUESTED_SERVER_NAME": _downstream_getter("server_name"),
+    "DOWNSTREAM_TLS_VERSION": _downstream_getter("tls_version"),
+    "DOWNSTREAM_TLS_CIPHER": _downstream_getter("tls_cipher"),
+    "UPSTREAM_PEER_URI_SAN": _upstream_getter("peer_uri_san"),
+    "UPSTREAM_TLS_VERSION": _upstream_getter("tls_version"),
+    "UPSTREAM_TLS_CIPHER": _upstream_getter("tls_cipher"),
+    "CONNECTION_ID": _downstream_getter("number"),
+    "UPSTREAM_CONNECTION_ID": _upstream_getter("number"),
     "UPSTREAM_HOST": _upstream_host,
     "UPSTREAM_CLUSTER": lambda exchange: exchange.target_name,
     "UPSTREAM_CLUSTER_RAW": lambda exchange: exchange.target_name,
@@ -192,7 +192,7 @@ _OTHERS: dict[str, Get] = {
     "ROUTE_NAME": lambda exchange: exchange.route_name,
     "FILTER_CHAIN_NAME": lambda exchange: getattr(exchange.dispatcher, "name", None),
     "POLICY_DECISION": lambda exchange: exchange.decision,  # Mesh only: why the policy allowed or denied it
-    "SOURCE_SERVICE": _near("source"),  # Mesh only: the service in the client certificate
+    "SOURCE_SERVICE": _downstream_getter("source"),  # Mesh only: the service in the client certificate
 }
 
 VALUES: dict[str, Get] = {**_SIZES, **_PLACES, **_OTHERS}

@@ -45,10 +45,10 @@ def divide(counts: Sequence[tuple[int, int]], *, overprovisioning: float, panic_
 
 def into_levels(endpoints: Sequence[E], policy: LoadBalancing, locality: str) -> tuple[tuple[E, ...], ...]:
     """Group endpoints by priority. The locality policy `prefer` splits each group by distance from `locality`."""
-    near = policy.locality == "prefer" and locality != ""
+    prefers_local = policy.locality == "prefer" and locality != ""
     levels: dict[tuple[int, int], list[E]] = {}
     for endpoint in endpoints:
-        rank = (endpoint.priority, distance(locality, endpoint.locality) if near else 0)
+        rank = (endpoint.priority, distance(locality, endpoint.locality) if prefers_local else 0)
         levels.setdefault(rank, []).append(endpoint)
     return tuple(tuple(levels[rank]) for rank in sorted(levels))
 

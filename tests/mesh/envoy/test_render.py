@@ -25,7 +25,7 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
     TrustBundle,
 )
-from mesh.proxyconfig.mesh_gateway import HOP_PROBATION
+from mesh.proxyconfig.mesh_gateway import HOP_FAILURE_ACCRUAL
 from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from tests.support.agents.workers import Authority
@@ -148,10 +148,10 @@ def test_a_cluster_that_shares_the_trust_domain_is_trusted_only_as_a_server_of_i
 
 def test_default_outlier_detection_gives_way_to_failover_and_failure_accrual():
     remote = target("api", spans_clusters=True, outlier=OutlierDetection())
-    hop = target("hop", probation=HOP_PROBATION, outlier=OutlierDetection())
+    hop = target("hop", probation=HOP_FAILURE_ACCRUAL, outlier=OutlierDetection())
     resources = render(sidecar(remote, hop), Options())
     assert resources.clusters[name_of("api")]["outlier_detection"]["consecutive_local_origin_failure"] == 1
-    assert resources.clusters[name_of("hop")]["outlier_detection"]["consecutive_5xx"] == HOP_PROBATION.failures
+    assert resources.clusters[name_of("hop")]["outlier_detection"]["consecutive_5xx"] == HOP_FAILURE_ACCRUAL.failures
     assert resources.approximations == ()
 
 

@@ -7,14 +7,14 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from mesh.proxy.probation import ProbationGate, outcome_of
+from mesh.proxy.probation import FailureAccrualGate, outcome_of
 from mesh.traffic.policy import Probation
 
 INFINITE = float("inf")
 
 
 def gate(now=0.0, seed=1, **policy):
-    return ProbationGate(Probation(**{"jitter_ratio": 0.0, **policy}), random.Random(seed), now=now)
+    return FailureAccrualGate(Probation(**{"jitter_ratio": 0.0, **policy}), random.Random(seed), now=now)
 
 
 def tell(tested, *outcomes, now=0.0):
